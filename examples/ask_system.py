@@ -1,4 +1,4 @@
-"""Send an image to the running system of `drlctl up`, and print the responses with their decisions."""
+"""Send an image to the site of `drlctl up`, and print the responses with their decisions."""
 
 import argparse
 from pathlib import Path

@@ -1,8 +1,13 @@
 """Convert published data sets to the folders and .npz files that drlctl reads.
 
-    python examples/convert_data.py idx MNIST OUT         IDX files, like train-images-idx3-ubyte.gz -> OUT/PART/CLASS/*.png
-    python examples/convert_data.py cifar BATCHES OUT     CIFAR-10's binary batches                  -> OUT/PART/CLASS/*.png
-    python examples/convert_data.py sensors FOLDER OUT    sXX/sXX_YY_sp.csv                          -> OUT/sXX.npz, one for each person
+IDX files, like train-images-idx3-ubyte.gz, become OUT/PART/CLASS/*.png:
+    python examples/convert_data.py idx MNIST OUT
+
+CIFAR-10's binary batches become OUT/PART/CLASS/*.png:
+    python examples/convert_data.py cifar BATCHES OUT
+
+The sensor files sXX/sXX_YY_sp.csv become OUT/sXX.npz, one for each person:
+    python examples/convert_data.py sensors FOLDER OUT
 
 The sensor files are those of Matey-Sanz, Casteleyn and Granell, Data in Brief 51, 2023, 109809,
 unpacked.
@@ -16,7 +21,7 @@ import numpy as np
 from PIL import Image
 
 ACTIVITIES = ["SEATED", "SITTING_DOWN", "STANDING_UP", "TURNING", "WALKING"]
-# samples. Windows do not overlap, so that those which a job holds back are new to the network.
+# Samples per window. Windows do not overlap, so those that a job holds back are new to the network.
 WINDOW = 128
 
 

@@ -1,5 +1,6 @@
-"""Train a network by federated averaging on nodes of this machine: a process for each client, the
-edge and the cloud.
+"""Train a network by federated averaging on nodes of this machine.
+
+Each client, the edge and the cloud has its own process.
 """
 
 import argparse

@@ -1,5 +1,6 @@
-"""Train PPO behind VecNormalize and VecFrameStack with several seeds, and compare it with a
-baseline at several loads.
+"""Train PPO with several seeds, and compare it with a baseline at several loads.
+
+The agent sees its observations through VecNormalize and VecFrameStack.
 """
 
 import argparse

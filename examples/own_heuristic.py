@@ -9,15 +9,19 @@ from drlctl import CostModel, Decision, Observation, Predictor
 
 
 class Frugal:
-    """Runs the full network where the device needs the least energy, among the decisions that
-    probably meet the deadline.
+    """Runs the full network where the device needs the least energy.
+
+    It chooses among the decisions that probably meet the deadline.
     """
 
     name = "frugal"
 
     def __init__(self, decisions: CostModel, action_set: CostModel) -> None:
-        """`decisions`: all valid decisions; `action_set`: at most 64 of them, among which learned
-        policies choose.
+        """Prepare the policy.
+
+        Args:
+            decisions: All valid decisions.
+            action_set: At most 64 of them, among which learned policies choose.
         """
         self.decisions = action_set.decisions
         self.predictor = Predictor(action_set)

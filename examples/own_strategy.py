@@ -1,10 +1,11 @@
-"""Two custom strategies for federated training: an aggregation rule, and an architecture without
-averaging.
+"""Two custom strategies for federated training.
+
+One is an aggregation rule, and the other is an architecture without averaging.
 
     drlctl fit calm --clients 4 --strategy examples/own_strategy.py:FedNova
 
 Weights are one float32 vector. `yield weights, clients` lets those clients train from these
-weights, and gives the valid updates that arrive in time, which may be none. drlctl handles
+weights, and gives the valid updates that arrive on time, which may be none. drlctl handles
 sampling, retries, evaluation and checkpoints.
 """
 
@@ -12,8 +13,9 @@ import numpy as np
 
 
 class FedNova:
-    """Normalises each update by its number of local steps, so that clients with more steps do not
-    dominate (Wang et al., NeurIPS 2020).
+    """Normalises each update by its number of local steps (Wang et al., NeurIPS 2020).
+
+    That way, clients with more steps do not dominate.
     """
 
     def run_round(self, weights, clients):
@@ -24,13 +26,16 @@ class FedNova:
         examples = [update.header.num_examples for update in updates]
         steps = [update.header.num_local_steps for update in updates]
         directions = [update.delta / update.header.num_local_steps for update in updates]
-        return weights + np.average(steps, weights=examples) * np.average(
-            directions, axis=0, weights=examples
-        )
+        mean_steps = np.average(steps, weights=examples)
+        mean_direction = np.average(directions, axis=0, weights=examples)
+        return weights + mean_steps * mean_direction
 
 
 class Cyclic:
-    """Cyclic weight transfer: the model travels from client to client (Chang et al., JAMIA 2018)."""
+    """Cyclic weight transfer (Chang et al., JAMIA 2018).
+
+    The model travels from client to client.
+    """
 
     def run_round(self, weights, clients):
         """Each client continues from the weights of the one before."""

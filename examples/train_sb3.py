@@ -1,7 +1,7 @@
-"""Train an algorithm of Stable-Baselines3 on many simulated devices, and save the agent for
-`drlctl evaluate --policy`.
+"""Train an algorithm of Stable-Baselines3 on many simulated devices.
 
-`--algo maskable` is MaskablePPO, which needs `pip install sb3-contrib`.
+The agent is saved for `drlctl evaluate --policy`. `--algo maskable` is MaskablePPO, which needs
+`pip install sb3-contrib`.
 """
 
 import argparse
@@ -24,9 +24,17 @@ ON_POLICY = {
     "ent_coef": 0.01,
 }
 OFF_POLICY = {
-    "learning_rate": 1e-3, "gamma": 0.9, "buffer_size": 50_000, "learning_starts": 2_000, "batch_size": 256, "gradient_steps": 2,
-    "train_freq": 1, "target_update_interval": 4_000, "exploration_fraction": 0.3, "exploration_final_eps": 0.02,
-}  # fmt: skip
+    "learning_rate": 1e-3,
+    "gamma": 0.9,
+    "buffer_size": 50_000,
+    "learning_starts": 2_000,
+    "batch_size": 256,
+    "gradient_steps": 2,
+    "train_freq": 1,
+    "target_update_interval": 4_000,
+    "exploration_fraction": 0.3,
+    "exploration_final_eps": 0.02,
+}
 
 parser = argparse.ArgumentParser(description=__doc__)
 parser.add_argument("--algo", choices=("ppo", "maskable", "dqn"), default="ppo")

@@ -1,5 +1,6 @@
-"""Install this copy of drlctl into the Python that runs the script, with the versions of
-constraints.txt.
+"""Install this copy of drlctl into the Python that runs the script.
+
+The other packages get the versions of constraints.txt.
 
 On Linux, PyPI's torch brings CUDA, which drlctl does not use. So the script takes PyTorch's build
 for the CPU if it can get it. A torch that is installed already stays.
@@ -109,9 +110,7 @@ def install_cpu_torch(index: str, *pip_options: str) -> None:
 
 
 def version_options(own_torch: str) -> list[str]:
-    """The options of pip that choose versions: the lock, unless it would replace the installed
-    torch.
-    """
+    """The options of pip that choose versions: the lock, unless it would replace `own_torch`."""
     if own_torch.partition("+")[0] in ("", locked_torch()):
         return ["--constraint", str(LOCK)]
     print(

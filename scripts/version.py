@@ -1,4 +1,6 @@
-"""The version of a build: `__version__` of drlctl, and between two releases also the commit, as in
+"""The version of a build.
+
+It is `__version__` of drlctl. Between two releases it also has the commit, as in
 0.2.0.dev0+g2747faa6.
 """
 

@@ -1,6 +1,9 @@
 """The job of fit_speakers.py in Flower and plain PyTorch. It imports nothing of drlctl.
 
-    flower_job.py first SEED FILE | server CLIENTS ROUNDS FIRST LAST | client FOLDER SEED | judge FILE FOLDER...
+    flower_job.py first SEED FILE
+    flower_job.py server CLIENTS ROUNDS FIRST LAST
+    flower_job.py client FOLDER SEED
+    flower_job.py judge FILE FOLDER...
 
 It uses `start_server` and `start_client`, whose processes stay and keep their data. The server
 imports no torch. A client has one thread and takes its examples in the same order as in drlctl, so

@@ -1,5 +1,6 @@
-"""Three shops fine-tune the head of ResNet-18 while they answer requests, with the commands of
-docs/train/federated-learning.md.
+"""Three shops fine-tune the head of ResNet-18 while they answer requests.
+
+They use the commands of docs/train/federated-learning.md.
 
     python -m benchmarks.federated.shops PHOTOS [--per-product 8] [--no-canary]
 
@@ -61,8 +62,9 @@ LIMIT_S = 3600.0
 
 
 def command(start: str, **words: str) -> list[str]:
-    """The arguments of the page's command that begins like this, with these words in place of the
-    page's.
+    """The arguments of the page's command that begins with `start`.
+
+    `words` replace words of the page's command.
     """
     (line,) = re.findall(rf"^\w+\$ +({re.escape(start)}.*)$", PAGE.read_text(), re.MULTILINE)
     return [words.get(word, word) for word in shlex.split(line, comments=True)[1:]]
@@ -75,9 +77,7 @@ def shuffled(folder: Path) -> list[Path]:
 
 
 def stock(photos: Path, work: Path, per_product: int | None) -> int:
-    """Put the images and the list of classes into the home folders, and return the number of
-    classes.
-    """
+    """Put the images and the class list into the home folders, and return the number of classes."""
     products = sorted(path.name for path in (photos / "train").iterdir())
     for place, product in enumerate(products):
         sellers = [shop for number, shop in enumerate(SHOPS) if number != place % len(SHOPS)]
@@ -319,8 +319,9 @@ def about_the_job(seen: Seen, work: Path, num_classes: int) -> dict[str, bool]:
 
 
 def holders_of_images(work: Path) -> dict[str, set[str]]:
-    """Shop -> the home folders with a file that contains 32 bytes from the second half of one of
-    its images.
+    """For each shop, the home folders that hold a part of one of its images.
+
+    A file counts if it contains 32 bytes from the second half of an image.
     """
     owners = {}
     for shop in SHOPS:

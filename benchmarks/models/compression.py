@@ -120,8 +120,9 @@ def exit_logits(network: nn.Module, images: np.ndarray) -> np.ndarray:
 def report_exits(
     trained: TrainedNetwork, exit_costs: list[float], validation: Examples, test: Examples
 ) -> None:
-    """Calibrate confidence thresholds on the validation split and print accuracy and compute on the
-    test split.
+    """Calibrate confidence thresholds, and print the accuracy and compute that they give.
+
+    The thresholds come from the validation split, and the figures from the test split.
 
     `exit_costs`: share of the full network's FLOPs up to each early exit.
     """

@@ -1,5 +1,6 @@
-"""Real models, added with a poor sample and asked about other inputs: is every prediction that of
-the untouched model?
+"""Is every prediction of a real model that of the untouched model?
+
+Each model is added with a poor sample, and then gets other inputs.
 
     pip install -e '.[timm]' 'tritonclient[http]' opencv-python-headless
     pip install --no-deps nudenet ddddocr rapidocr-onnxruntime silero-vad magika
@@ -349,9 +350,7 @@ def measure_difference(outputs: Tensors, expected: Tensors) -> float:
 
 
 def find_lossy_choices(how: dict[str, Any], last_exit: int) -> set[str]:
-    """The variant, exit, codec or reuse in the `parameters` of a prediction, if it may change the
-    prediction.
-    """
+    """The variant, exit, codec or reuse in a response's `parameters`, if it is lossy."""
     choices = {how["reused"]}
     if how["decision"]:
         variant, exit_taken, _cuts, *codec = how["decision"].split()

@@ -1,5 +1,6 @@
-"""Benchmark of the two ways to add early exits: trained with the network, or fitted to the finished
-network's predictions.
+"""Benchmark of the two ways to add early exits.
+
+They are either trained with the network, or fitted to the finished network's predictions.
 
     python -m benchmarks.models.exits WEIGHTS IMAGES
 

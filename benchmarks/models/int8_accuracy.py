@@ -1,5 +1,6 @@
-"""Accuracy of the variants of a pretrained network on other classes than its own, by a linear
-classifier of its logits.
+"""Accuracy of the variants of a pretrained network on other classes than its own.
+
+It is measured with a linear classifier of the network's logits.
 
     drlctl models add photos:lite0 --weights lite0.pth --unlabelled IMAGES
     python -m benchmarks.models.int8_accuracy lite0 IMAGES

@@ -1,7 +1,7 @@
-"""Other makers' libraries on a slow device, with plain ONNX Runtime and after
-`drlctl.patch_onnxruntime()`.
+"""Other makers' libraries on a slow device, without and with `drlctl.patch_onnxruntime()`.
 
-    pip install rapidocr-onnxruntime piper-tts silero-vad ultralytics magika fastembed skl2onnx ddddocr
+    pip install rapidocr-onnxruntime piper-tts silero-vad ultralytics
+    pip install magika fastembed skl2onnx ddddocr
     python -m benchmarks.models.libraries WORK --voice VOICE.onnx --yolo YOLO.onnx
 
 VOICE is a voice of Piper, and YOLO a pose or segmentation model. WORK keeps the added models and
@@ -26,7 +26,7 @@ import threading
 import time
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import ExitStack, contextmanager
+from contextlib import ExitStack, contextmanager, nullcontext
 from functools import cache, partial
 from importlib import import_module
 from itertools import cycle
@@ -312,7 +312,7 @@ def compare(plain: Call, patched: Call, num_calls: int, share: float) -> str:
     return f"{len(times_s[plain]) - 1} | {times} | {alone_s / patched_s:.2f} | {difference:.1g}"
 
 
-def main() -> None:
+def make_parser() -> argparse.ArgumentParser:
     parser = argparse.ArgumentParser(
         description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
     )
@@ -334,20 +334,13 @@ def main() -> None:
     parser.add_argument("--calls", type=int, default=30, help="timed calls in each row")
     parser.add_argument("--situations", nargs="*", choices=LINKS_MBIT, default=list(LINKS_MBIT))
     parser.add_argument("--libraries", nargs="*", help="such as Piper YOLO; by default all")
-    args = parser.parse_args()
-    become_device()
-    machines = args.work / "machines"
-    shutil.rmtree(machines, ignore_errors=True)
-    machines.mkdir(parents=True)
-    os.environ.update(
-        DRLCTL_MODELS=str(args.work / "models"),
-        DRLCTL_MACHINE=str(machines / "device"),
-        DRLCTL_SITE=str(machines / "none"),
-    )
-    cores = sorted(os.sched_getaffinity(0))
-    onnxruntime.SessionOptions = onnxruntime.capi._pybind_state.get_default_session_options = (
-        OneThread
-    )
+    return parser
+
+
+def choose_loaders(
+    args: argparse.Namespace, parser: argparse.ArgumentParser
+) -> dict[str, Callable[[], Call]]:
+    """The loader of each chosen library. Exits if one lacks its model file."""
     loaders: dict[str, Callable[[], Call]] = {
         "RapidOCR": load_rapidocr,
         "Piper": partial(load_piper, args.voice),
@@ -363,6 +356,46 @@ def main() -> None:
     for name, file in {"Piper": "voice", "Silero VAD": "voice", "YOLO": "yolo"}.items():
         if name in loaders and not vars(args)[file]:
             parser.error(f"{name} needs --{file}; give it, or choose other --libraries")
+    return loaders
+
+
+def start_missing_nodes(site: Site, cgroup: Path, device_group: Path, cores: list[int]) -> None:
+    """Start the edge and the device, unless they run. Only the device gets the quota."""
+    if "edge" not in site.processes:
+        move_to(cgroup, cores[-1])
+        site.start_node("edge")
+        move_to(device_group, cores[0])
+    if "device" not in site.processes:
+        site.start("device", "device", "join")
+
+
+@contextmanager
+def kill_server_meanwhile(site: Site) -> Iterator[None]:
+    """Kill the server during a request of the block, or else at its end."""
+    with ThreadPoolExecutor() as pool, ExitStack() as stack:
+        is_over = threading.Event()
+        stack.callback(pool.submit(kill_during_request, site, is_over).result)
+        stack.callback(is_over.set)
+        yield
+
+
+def main() -> None:
+    parser = make_parser()
+    args = parser.parse_args()
+    become_device()
+    machines = args.work / "machines"
+    shutil.rmtree(machines, ignore_errors=True)
+    machines.mkdir(parents=True)
+    os.environ.update(
+        DRLCTL_MODELS=str(args.work / "models"),
+        DRLCTL_MACHINE=str(machines / "device"),
+        DRLCTL_SITE=str(machines / "none"),
+    )
+    cores = sorted(os.sched_getaffinity(0))
+    onnxruntime.SessionOptions = onnxruntime.capi._pybind_state.get_default_session_options = (
+        OneThread
+    )
+    loaders = choose_loaders(args, parser)
 
     plain = {
         (situation, name): partial(call_unpatched, load())
@@ -385,39 +418,22 @@ def main() -> None:
         site.start_controller()
 
         # Fetches the models.
-        site.start(
-            "device",
-            "device",
-            "join",
-            issue_token(site.folder, "device", 3600.0)[0],
-            "--name",
-            "device",
-        )
+        token = issue_token(site.folder, "device", 3600.0)[0]
+        site.start("device", "device", "join", token, "--name", "device")
+
         print(
-            (
-                "| situation | library | calls | alone ms | plain ms | patched ms | speed-up |"
-                " difference | offloaded |\n"
-            )
-            + "|---" * 9
-            + "|"
+            "| situation | library | calls | alone ms | plain ms | patched ms | speed-up |"
+            " difference | offloaded |"
         )
+        print("|---" * 9 + "|")
         for situation in args.situations:
             site.kill("device")  # so that it knows nothing of the link before
             set_link(network, LINKS_MBIT[situation])
             for name, load in loaders.items():
-                if "edge" not in site.processes:
-                    move_to(args.cgroup, cores[-1])
-                    site.start_node("edge")
-                    move_to(group, cores[0])
-                if "device" not in site.processes:
-                    site.start("device", "device", "join")
+                start_missing_nodes(site, args.cgroup, group, cores)
                 wait_for_speeds()
                 before = count_offloaded()
-                with ThreadPoolExecutor() as pool, ExitStack() as row:
-                    if situation == "killed":
-                        is_over = threading.Event()
-                        row.callback(pool.submit(kill_during_request, site, is_over).result)
-                        row.callback(is_over.set)
+                with kill_server_meanwhile(site) if situation == "killed" else nullcontext():
                     cells = compare(plain[situation, name], load(), args.calls, args.share)
                 print(f"| {situation} | {name} | {cells} | {count_offloaded() - before} |")
 

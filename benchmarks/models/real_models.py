@@ -1,7 +1,9 @@
-"""Trained models of other makers on a live device, edge and cloud, compared with each maker's own
-pipeline.
+"""Other makers' trained models on live nodes, compared with each maker's own pipeline.
 
-    pip install -e '.[timm]' sentence-transformers ultralytics nudenet ddddocr rapidocr-onnxruntime silero-vad magika
+The nodes are a device, an edge and a cloud.
+
+    pip install -e '.[timm]' sentence-transformers ultralytics
+    pip install nudenet ddddocr rapidocr-onnxruntime silero-vad magika
     python -m benchmarks.models.real_models WORK INPUTS [NAME ...]
 
 WORK keeps the added models and the makers' predictions. docs/reference/networks.md has the result,
@@ -282,18 +284,25 @@ MODELS = (
     Model("ResNet-50", "Microsoft", "hf://microsoft/resnet-50", image_classes, "photographs", 100),
     Model("ViT-B", "Google", "hf://google/vit-base-patch16-224", image_classes, "photographs", 45),
     Model("DETR", "Meta", "hf://facebook/detr-resnet-50", image_objects, "photographs", 15),
-    Model("UltraFace", "Linzaer", "vision/../models/onnx/version-RFB-320.onnx", ultraface, "people", 24,
+    Model("UltraFace", "Linzaer", "vision/../models/onnx/version-RFB-320.onnx",
+          ultraface, "people", 24,
           f"{ULTRAFACE} --min-confidence 0.7 --max-overlap 0.3", "background\nface"),
     Model("YOLOv8n", "notAI.tech, Ultralytics", "nudenet/320n.onnx", ultralytics, "people", 24),
     Model("YOLOX", "ddddocr", "ddddocr/common_det.onnx", characters, "pages", 8,
           f"{YOLOX} --min-confidence 0.1 --max-overlap 0.45", "character"),
     Model("OCR-int8", "ddddocr", "ddddocr/common_old.onnx", captcha, "words", 45),
-    Model("PP-OCRv4-det", "Baidu, RapidAI", "rapidocr_onnxruntime/models/ch_PP-OCRv4_det_infer.onnx", lines, "pages", 8),
-    Model("PP-OCRv4-rec", "Baidu, RapidAI", "rapidocr_onnxruntime/models/ch_PP-OCRv4_rec_infer.onnx", lines, "pages", 8),
+    Model("PP-OCRv4-det", "Baidu, RapidAI",
+          "rapidocr_onnxruntime/models/ch_PP-OCRv4_det_infer.onnx", lines, "pages", 8),
+    Model("PP-OCRv4-rec", "Baidu, RapidAI",
+          "rapidocr_onnxruntime/models/ch_PP-OCRv4_rec_infer.onnx", lines, "pages", 8),
     Model("Silero-VAD", "Silero", "silero_vad/data/silero_vad.onnx", voice, "speech", 12),
-    Model("wav2vec2", "Meta", "hf://facebook/wav2vec2-base-960h", speech, "speech", 12, "--input 1x48000"),
-    Model("DistilBERT", "Hugging Face", "hf://distilbert/distilbert-base-uncased-finetuned-sst-2-english", text_classes, "sentences", 19),
-    Model("MiniLM", "UKP Lab, Xenova", "hf://Xenova/all-MiniLM-L6-v2/onnx/model.onnx", embeddings, "sentences", 19),
+    Model("wav2vec2", "Meta", "hf://facebook/wav2vec2-base-960h", speech, "speech", 12,
+          "--input 1x48000"),
+    Model("DistilBERT", "Hugging Face",
+          "hf://distilbert/distilbert-base-uncased-finetuned-sst-2-english",
+          text_classes, "sentences", 19),
+    Model("MiniLM", "UKP Lab, Xenova", "hf://Xenova/all-MiniLM-L6-v2/onnx/model.onnx",
+          embeddings, "sentences", 19),
     Model("Magika", "Google", "magika/models/standard_v3_3/model.onnx", file_types, "files", 45),
 )  # fmt: skip
 

@@ -1,5 +1,6 @@
-"""Three hosts in network namespaces, deployed as in docs/deploy/machines.md, on links that drlctl
-does not emulate.
+"""Three hosts in network namespaces, on links that drlctl does not emulate.
+
+They are deployed as in docs/deploy/machines.md.
 
     device --wire-- modem --rate and buffer--> edge, controller --wire-- cloud
 
@@ -273,7 +274,8 @@ class Site:
     def address(self, name: str) -> str:
         """Of a node or the controller, as the device's host reaches it."""
         host = "edge" if name == "controller" else name
-        return f"tcp://{self._key(name)}@{'localhost' if name == 'device' else self.network.place(host)}:{PORTS[name]}"
+        place = "localhost" if name == "device" else self.network.place(host)
+        return f"tcp://{self._key(name)}@{place}:{PORTS[name]}"
 
     def drlctl(self, host: str, *arguments: object, **options: Any) -> subprocess.Popen[bytes]:
         """Start a command."""

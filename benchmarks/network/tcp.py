@@ -4,7 +4,7 @@ Needs Linux, and takes three minutes.
 
     python -m benchmarks.network.tcp
 
-Plain sockets send payloads with random pauses over the uplink of network.py, with or without ten
+Plain sockets send payloads with random pauses over the uplink of namespaces.py, with or without ten
 heartbeats a second. Each line has the mean time until a payload's response: on Linux, in the model,
 and as round trip plus bytes over rate.
 """
@@ -42,7 +42,9 @@ SIZES = (18_000, 150_000)
 PERIOD_S, MEAN_PAUSE_S, NUM_PAYLOADS = 0.1, 0.5, 30
 
 
-def on_linux(host: str, num_bytes: int, pauses_s: list[float], has_heartbeats: bool) -> list[float]:
+def on_linux(
+    host: str, num_bytes: int, pauses_s: list[float], *, has_heartbeats: bool
+) -> list[float]:
     times_s = []
     with socket.create_connection((host, PORT)) as connection:
         connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
@@ -81,6 +83,7 @@ def in_model(
     loss: float,
     num_bytes: int,
     pauses_s: list[float],
+    *,
     has_heartbeats: bool,
 ) -> list[float]:
     rate = ConstantRate(bytes_per_s=bytes_per_s)
@@ -112,12 +115,19 @@ def main() -> None:
             network.set_link(mbit, round_trip_s, loss=loss)
             bytes_per_s = mbit * 125_000 * PACKET_BYTES / FRAME_BYTES
             for num_bytes in SIZES:
+                host = network.ip(*PLACES["edge"])
                 real_s = statistics.fmean(
-                    on_linux(network.ip(*PLACES["edge"]), num_bytes, pauses_s, has_heartbeats)
+                    on_linux(host, num_bytes, pauses_s, has_heartbeats=has_heartbeats)
                 )
-                model_s = statistics.fmean(
-                    in_model(bytes_per_s, round_trip_s, loss, num_bytes, pauses_s, has_heartbeats)
+                modelled_s = in_model(
+                    bytes_per_s,
+                    round_trip_s,
+                    loss,
+                    num_bytes,
+                    pauses_s,
+                    has_heartbeats=has_heartbeats,
                 )
+                model_s = statistics.fmean(modelled_s)
                 case = (
                     f"{mbit} Mbit/s, round trip {round_trip_s * 1e3:g} ms, loss {loss:.0%},"
                     f" {num_bytes / 1e3:g} kB"

@@ -1,6 +1,6 @@
 """A wire between two TUN interfaces that delays and loses IP packets, for kernels without netem.
 
-See network.py.
+See namespaces.py.
 
     python -m benchmarks.network.wire NEAR FAR
 
@@ -30,10 +30,18 @@ def open_tun(name: str) -> int:
     return tun
 
 
+def deliver_due_packets(ways: dict[int, deque[tuple[float, bytes]]]) -> None:
+    """Write each packet whose delay has passed to its interface."""
+    for target, way in ways.items():
+        while way and way[0][0] <= time.monotonic():
+            os.write(target, way.popleft()[1])
+
+
 def main() -> None:
     near, far = map(open_tun, sys.argv[1:])
     print(flush=True)
     ways: dict[int, deque[tuple[float, bytes]]] = {near: deque(), far: deque()}
+    other_end = {near: far, far: near}
     delay_s = 0.0
     loss = 1.0  # until both interfaces are up
     rng = random.Random(0)
@@ -41,17 +49,14 @@ def main() -> None:
         due_s = min((way[0][0] for way in ways.values() if way), default=time.monotonic() + 1)
         for source in select.select([0, near, far], [], [], max(0.0, due_s - time.monotonic()))[0]:
             data = os.read(source, LARGEST_PACKET_BYTES)
-            if source != 0:
-                if rng.random() >= loss:
-                    ways[far if source == near else near].append((time.monotonic() + delay_s, data))
-            elif data:
-                delay_s, loss = map(float, data.splitlines()[-1].split())
-            else:
+            if source == 0 and not data:  # the input has ended
                 return
+            if source == 0:
+                delay_s, loss = map(float, data.splitlines()[-1].split())
+            elif rng.random() >= loss:
+                ways[other_end[source]].append((time.monotonic() + delay_s, data))
 
-        for target, way in ways.items():
-            while way and way[0][0] <= time.monotonic():
-                os.write(target, way.popleft()[1])
+        deliver_due_packets(ways)
 
 
 if __name__ == "__main__":

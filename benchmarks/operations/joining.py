@@ -1,5 +1,6 @@
-"""The top of docs/deploy/machines.md on three hosts with delayed links, the device behind NAT; then
-kills, a restore and a removal.
+"""Joining a site on three hosts with delayed links, and then kills, a restore and a removal.
+
+It follows the top of docs/deploy/machines.md. The device is behind NAT.
 
     python -m benchmarks.operations.joining MODEL.onnx IMAGES
 
@@ -29,8 +30,11 @@ import psutil
 from benchmarks.network.namespaces import Network, become_device
 
 LIMIT_S = 120.0
-NAT = """nft 'add table ip nat; add chain ip nat out { type nat hook postrouting priority 100; }; add rule ip nat out oif neck masquerade;
-add chain ip nat inward { type filter hook forward priority 0; }; add rule ip nat inward iif neck ct state new drop'"""
+NAT = """nft 'add table ip nat;
+add chain ip nat out { type nat hook postrouting priority 100; };
+add rule ip nat out oif neck masquerade;
+add chain ip nat inward { type filter hook forward priority 0; };
+add rule ip nat inward iif neck ct state new drop'"""
 
 
 class Hosts:
@@ -60,9 +64,9 @@ class Hosts:
         """The exit code, and what it printed; after a failure also the last line of its errors."""
         process = self.start(host, *arguments, home=home)
         text = process.communicate()[0].decode()
-        return process.returncode, text + (
-            "".join(self.log(home or host).splitlines(True)[-1:]) if process.returncode else ""
-        )
+        if process.returncode:
+            text += "".join(self.log(home or host).splitlines(keepends=True)[-1:])
+        return process.returncode, text
 
     def log(self, host: str) -> str:
         return (self._work / host / "log").read_text()

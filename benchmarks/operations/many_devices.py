@@ -1,5 +1,4 @@
-"""One controller with 1,000 devices: whether it follows all of them, and its processor time and
-memory.
+"""One controller with 1,000 devices: whether it follows them all, and its CPU time and memory.
 
 The controller is a real `drlctl serve --site` with the pretrained policy. The devices are simulated
 in this process. As on a site, each has its own key and speed, and two real connections. They fetch
@@ -267,11 +266,9 @@ class Steps:
             while True:
                 round_at_s = time.monotonic()
                 for index, device in enumerate(self._devices):
-                    if (
-                        early_s := round_at_s
-                        + ROLLOUT_PERIOD_S * (index + 1) / len(self._devices)
-                        - time.monotonic()
-                    ) > 0.002:
+                    due_at_s = round_at_s + ROLLOUT_PERIOD_S * (index + 1) / len(self._devices)
+                    early_s = due_at_s - time.monotonic()
+                    if early_s > 0.002:
                         time.sleep(early_s)
                     device.step(time.monotonic())
                 if round_at_s >= scraped_at_s + 1.0 and scraped.done():
@@ -286,10 +283,13 @@ class Steps:
         cpu_s = sum(self._process.cpu_times()[:2]) - cpu_s
         num_reports = max(1, sum(device.num_reports for device in self._devices) - num_before)
         print(
-            f"{title:<34}{took_s:5.1f}"
-            f" s{num_reports / took_s:11.0f}{cpu_s / took_s:7.2f}{cpu_s / num_reports * 1e6:12.0f}"
-            f" us{self._process.memory_info().rss / 1e6:6.0f}"
-            f" MB{self.metrics.get('drlctl_devices', 0):10.0f}{self.metrics.get('drlctl_problems limit', 0):8.0f}",
+            f"{title:<34}{took_s:5.1f} s"
+            f"{num_reports / took_s:11.0f}"
+            f"{cpu_s / took_s:7.2f}"
+            f"{cpu_s / num_reports * 1e6:12.0f} us"
+            f"{self._process.memory_info().rss / 1e6:6.0f} MB"
+            f"{self.metrics.get('drlctl_devices', 0):10.0f}"
+            f"{self.metrics.get('drlctl_problems limit', 0):8.0f}",
             flush=True,
         )
         if took_s > LIMIT_S:
@@ -381,9 +381,10 @@ def main() -> None:
 def measure(
     steps: Steps, devices: list[SimulatedDevice], order: Callable[[RolloutMode], int], stay_s: float
 ) -> None:
-    """Each step ends when the controller's metrics, or the devices, show that it has reached all."""
+    """Each step ends when the controller's metrics or the devices show that it has reached all."""
     print(
-        f"{'':<34}{'time':>7}{'reports/s':>11}{'cores':>7}{'for a report':>15}{'memory':>9}{'followed':>10}{'limits':>8}"
+        f"{'':<34}{'time':>7}{'reports/s':>11}{'cores':>7}{'for a report':>15}"
+        f"{'memory':>9}{'followed':>10}{'limits':>8}"
     )
     steps.run(
         "all connect and fetch the policy",

@@ -1,5 +1,6 @@
-"""Benchmark of releases under load: rollouts and rollbacks with kill -9, a full disk, a damaged
-file, and a slow release.
+"""Benchmark of rollouts and rollbacks under load.
+
+They meet kill -9, a full disk, a damaged file, and a slow release.
 
 Needs root.
 
@@ -57,8 +58,9 @@ SPLIT = "fp32 x0 d1-e2"
 They show a mix of versions, but fail while a tier is away.
 """
 EXACT, LOSSY = 1e-4, 0.15
-"""Largest error of an output, relative to the largest output: with fp32 and no codec, and
-otherwise.
+"""Largest error of an output, relative to the largest output.
+
+EXACT applies with fp32 and no codec, and LOSSY otherwise.
 """
 
 

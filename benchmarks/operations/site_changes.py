@@ -1,7 +1,8 @@
-"""Changes of a running site: joining and removal among 2,000 members, and a release over a long and
-over a slow link.
+"""Changes of a running site with many members, or with poor links.
 
-The controller, an edge and a device are real processes on kernel links (network.py). The other
+It measures joining and removal among 2,000 members, and a release over a long and over a slow link.
+
+The controller, an edge and a device are real processes on kernel links (namespaces.py). The other
 members are SIMULATED idle devices with real connections (many_devices.py). MODEL should have some
 tens of MB.
 """

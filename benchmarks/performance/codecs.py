@@ -1,5 +1,4 @@
-"""Bytes, time and accuracy of each wire codec on the activations at every partition point of
-digits-cnn.
+"""Bytes, time and accuracy of each wire codec at every partition point of digits-cnn.
 
     python -m benchmarks.performance.codecs [NUM_IMAGES]
 

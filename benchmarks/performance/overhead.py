@@ -78,8 +78,10 @@ class Reference:
 
 
 def cells(live: list[float], references: list[tuple[float, float]]) -> str:
-    """Medians over rounds: milliseconds of computing and of round trips, and a request's latency
-    relative to their sum.
+    """The medians over rounds, as cells of a row.
+
+    They are the milliseconds of computing and of round trips, and a request's latency relative to
+    their sum.
     """
     compute, echoes = (statistics.median(values) * 1e3 for values in zip(*references, strict=True))
     ratio = statistics.median(
@@ -136,7 +138,8 @@ def main() -> None:
                         sum(echo.p50_s(hop, REPEATS, PAUSE_S) for hop in reference.hops),
                     )
                 )
-            row = f"{decision.label():<24}{len(reference.hops):>5}{statistics.median(live) * 1e3:>10.3f}"
+            live_ms = statistics.median(live) * 1e3
+            row = f"{decision.label():<24}{len(reference.hops):>5}{live_ms:>10.3f}"
             print(row + cells(live, loop) + cells(live, paused), flush=True)
 
 

@@ -2,7 +2,8 @@
 
 Other servers' environments run it too, so it needs no drlctl.
 
-PYTHON peer_programs.py serve|ask ROW PORT          with the ONNX file in $BENCH_MODEL, and JPEG files in $BENCH_IMAGES
+With the ONNX file in $BENCH_MODEL, and JPEG files in $BENCH_IMAGES:
+    PYTHON peer_programs.py serve|ask ROW PORT
 """
 
 from __future__ import annotations
@@ -64,8 +65,9 @@ def predictor() -> Call:
 
 
 def __getattr__(name: str) -> Any:
-    """MLServer and LitServe import their classes by name, and only their own environment can define
-    them.
+    """Define the classes of MLServer and LitServe when those import them by name.
+
+    Only their own environments can define them.
     """
     makers = {"ForMlserver": _mlserver_class, "ForLitserve": _litserve_class}
     if name not in makers:
@@ -104,8 +106,9 @@ def _litserve_class() -> Any:
 
 
 def serve_socket(port: int) -> None:
-    """The least that a server can do: a thread for each connection reads a length and a file, and
-    writes the logits.
+    """Do the least that a server can do.
+
+    A thread for each connection reads a length and a file, and writes the logits.
     """
 
     class Handler(socketserver.StreamRequestHandler):
@@ -272,7 +275,7 @@ def _client(port: int) -> Any:
     return drlctl.Client(f"tcp://127.0.0.1:{port}")
 
 
-def by_client(port: int, on_edge: bool = False) -> Call:
+def by_client(port: int, *, on_edge: bool = False) -> Call:
     client = _client(port)
     decision = f"fp32 x0 d0-e{client.describe().num_stages}" if on_edge else ""
     return lambda content: next(iter(client.infer(content, decision=decision).tensors.values()))

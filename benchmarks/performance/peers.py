@@ -1,7 +1,7 @@
-"""Throughput, latency and memory of a node beside ONNX Runtime alone, MLServer, KServe and
-LitServe.
+"""Throughput, latency and memory of a node beside ONNX Runtime, MLServer, KServe and LitServe.
 
-    python -m benchmarks.performance.peers MODEL.onnx IMAGES [--mlserver PYTHON] [--kserve PYTHON] [--litserve PYTHON]
+    python -m benchmarks.performance.peers MODEL.onnx IMAGES
+        [--mlserver PYTHON] [--kserve PYTHON] [--litserve PYTHON]
 
 MODEL.onnx takes float32 [1, 3, 224, 224] with ImageNet's normalisation, and returns 1,000 logits.
 IMAGES is a folder of JPEG files. Each PYTHON is that of an environment with the server, onnxruntime
@@ -113,8 +113,9 @@ class Row:
         return several["per_s"], one["median_s"]
 
     def memory_bytes(self) -> int:
-        """The memory (PSS) of the first server with its child processes; that of the application if
-        there is none.
+        """The memory (PSS) of the first server with its child processes.
+
+        Without a server, it is that of the application.
         """
         process = psutil.Process((self._servers or [self._application])[0].pid)
         return sum(
@@ -197,7 +198,8 @@ def compare(floor: Row, rows: list[Row], num_rounds: int, duration_s: float) -> 
     print(f"{'':<14}{'throughput':>22}{'latency':>22}{'memory MB':>11}")
     for row, own in zip(rows, ratios, strict=True):
         print(
-            f"{row.name:<14}{with_interval(own[:, 0]):>22}{with_interval(own[:, 1]):>22}{row.memory_bytes() / 1e6:>11.0f}"
+            f"{row.name:<14}{with_interval(own[:, 0]):>22}{with_interval(own[:, 1]):>22}"
+            f"{row.memory_bytes() / 1e6:>11.0f}"
         )
 
 

@@ -96,8 +96,9 @@ def keep(part: SimulatedPart, found: Simulated, reference: str, root: Path) -> S
 
 
 def best_in_hindsight(part: SimulatedPart, others: Simulated) -> Results:
-    """The results of the fixed decision with the least expected cost on these very episodes, in the
-    simulator of the `others`.
+    """The results of the fixed decision with the least expected cost on these very episodes.
+
+    They come from the same simulator as those of the `others`.
     """
     held_out = HeldOut(
         part.scenario, part.profile, None, len(part.seeds), split=SPLIT, first_seed=part.seeds[0]
@@ -113,8 +114,9 @@ def best_in_hindsight(part: SimulatedPart, others: Simulated) -> Results:
 
 
 def markdown(summaries: Sequence[Summary], cell: Callable[[PolicySummary], str]) -> str:
-    """A row for each policy, in the order of the mean of their costs over the reference's, and a
-    column for each scenario.
+    """A table with a row for each policy, and a column for each scenario.
+
+    The rows are sorted by the mean of their costs over the reference's.
     """
     ratios: dict[str, list[float]] = {}
     for one in summaries:

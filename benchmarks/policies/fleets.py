@@ -1,11 +1,16 @@
-"""Benchmark of rules and learned policies for many devices that share servers. SIMULATED.
+"""Benchmark of heuristics and learned policies for many devices that share servers. SIMULATED.
 
-    python -m benchmarks.policies.fleets [SCENARIO] [--devices 1 16 64] [--edges 1 4] [--loads 0.5 1 2] [--trainings 5] [--traces KNOWN OTHERS]
-    python -m benchmarks.policies.fleets congested --table FILE MODEL        the same with a measured table, which has no codecs
-    python -m benchmarks.policies.fleets --routings          compare the rules that choose a route, each with the pretrained policy
+    python -m benchmarks.policies.fleets [SCENARIO] [--devices 1 16 64] [--edges 1 4]
+        [--loads 0.5 1 2] [--trainings 5] [--traces KNOWN OTHERS]
+
+The same with a measured table, which has no codecs:
+    python -m benchmarks.policies.fleets congested --table FILE MODEL
+
+Compare the rules that choose a route, each with the pretrained policy:
+    python -m benchmarks.policies.fleets --routings
 
 There is a row for each combination. In a fleet, the other devices take the place of the scenario's
-background load. With --traces, which have lines with the direction `up`, rules are tuned and
+background load. With --traces, which have lines with the direction `up`, heuristics are tuned and
 policies are trained on the first file, and all are judged on the second.
 """
 

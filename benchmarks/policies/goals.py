@@ -45,10 +45,17 @@ BUDGETS = {
 }
 """Per request: half of the traffic and 70 % of the energy that version 0.3.0 used without goals."""
 OF_TABLE = (
-    "workload.rate_per_s=4", "workload.burst_rate_per_s=10", "workload.calm_s=6", "workload.burst_s=2", "workload.deadline_s=0.4",
-    "topology.uplink.emulated=true", "topology.wan.emulated=true",
-    "topology.uplink.delay_s=0.02", "topology.uplink.jitter_s=0.008", "topology.wan.delay_s=0.015",
-)  # fmt: skip
+    "workload.rate_per_s=4",
+    "workload.burst_rate_per_s=10",
+    "workload.calm_s=6",
+    "workload.burst_s=2",
+    "workload.deadline_s=0.4",
+    "topology.uplink.emulated=true",
+    "topology.wan.emulated=true",
+    "topology.uplink.delay_s=0.02",
+    "topology.uplink.jitter_s=0.008",
+    "topology.wan.delay_s=0.015",
+)
 
 
 def load_scenarios(table: Path | None) -> dict[str, ProfiledScenario]:

@@ -1,5 +1,6 @@
-"""A federated job in one process, with the nodes' trainers, compressors and aggregation, but
-without links.
+"""A federated job in one process, without links.
+
+It uses the nodes' trainers, compressors and aggregation.
 """
 
 from __future__ import annotations

@@ -1,7 +1,6 @@
-"""PPO and DQN from random weights with default settings, against the tuned queue price in every
-shipped scenario.
+"""PPO and DQN against the tuned queue price in every shipped scenario. SIMULATED.
 
-SIMULATED.
+Both start from random weights, with the default hyperparameters.
 
     python -m benchmarks.policies.learning [SCENARIO...] [--seeds 5] [--ray ADDRESS]
 

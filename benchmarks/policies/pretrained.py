@@ -1,12 +1,12 @@
-"""The pretrained policy against the queue price that was tuned for each of many generated
-scenarios.
+"""The pretrained policy against the queue price in many generated scenarios. SIMULATED.
 
-SIMULATED.
+The queue price is tuned for each scenario.
 
-    python -m benchmarks.policies.pretrained [--traces FOLDER] [--scenarios 100] [--fine-tune 100000] [--ray ADDRESS]
+    python -m benchmarks.policies.pretrained [--traces FOLDER] [--scenarios 100]
+        [--fine-tune 100000] [--ray ADDRESS]
 
-Tuning and comparison use different episodes. The reference is the plain rule, as in version 0.3.0.
-Ray's workers need this repository, and the traces at the same path.
+Tuning and comparison use different episodes. The reference is the plain queue price, as in
+version 0.3.0. Ray's workers need this repository, and the traces at the same path.
 """
 
 from __future__ import annotations

@@ -147,8 +147,9 @@ def compute_gap_percent(costs: Any, baselines: TaskBaselines) -> float:
 
 
 def describe_gap(costs_by_seed: np.ndarray, baselines: TaskBaselines) -> str:
-    """The gap of costs [seeds, episodes], with a 95 % interval that covers both the episodes and
-    the training seeds.
+    """The gap of costs [seeds, episodes], with a 95 % interval.
+
+    The interval covers both the episodes and the training seeds.
     """
     saving = estimate_saving(
         list(costs_by_seed.mean(axis=0)[:, None]),

@@ -1,11 +1,18 @@
-"""Benchmark of the cost that a changing tau saves: in hindsight, by the agent, and by tuned rules.
+"""Benchmark of the cost that a changing tau saves: in hindsight, by the agent, and by heuristics.
 
-SIMULATED, except with --live.
+The heuristics are tuned. All is SIMULATED, except with --live.
 
-    python -m benchmarks.policies.tau                                  # the scenario rush-hours, with its modelled uplinks
-    python -m benchmarks.policies.tau --traces KNOWN.jsonl NEW.jsonl   # measured uplinks: train and tune on the first file, test on the second
-    python -m benchmarks.policies.tau --real 16                        # also with real training in place of the convergence model
-    python -m benchmarks.policies.tau --live 1001                      # also the episode of this seed on live nodes
+The scenario rush-hours, with its modelled uplinks:
+    python -m benchmarks.policies.tau
+
+Measured uplinks. It trains and tunes on the first file, and tests on the second:
+    python -m benchmarks.policies.tau --traces KNOWN.jsonl NEW.jsonl
+
+Also with real training in place of the convergence model:
+    python -m benchmarks.policies.tau --real 16
+
+Also the episode of this seed on live nodes:
+    python -m benchmarks.policies.tau --live 1001
 
 The agent is trained as by `drlctl train`. The tuned queue price decides the requests in all rows
 but one, so that the rows differ only in tau. The cost of an episode is that of its requests, plus
@@ -139,8 +146,9 @@ class Episodes:
 
 
 def at_pace(scenario: Scenario, pace: float) -> Scenario:
-    """Its episodes have the same links and requests, but every request arrives at its time divided
-    by `pace`.
+    """The scenario with every arrival time divided by `pace`.
+
+    Its episodes have the same links and requests.
     """
     load = scenario.workload
     rates = replace(
@@ -369,7 +377,9 @@ def show_live(
                 Episodes(scenario, profile, np.array([seed])).run(Contender(policy, tau)).total[0]
             )
             print(
-                f"{name:<28}{seed:>10}{total:>10.0f}{requests:>10.0f}{job.final_loss:>10.3f}{job.num_rounds:>10}{job.num_steps / max(job.num_rounds, 1):>10.1f}{missed:>10.1%}{fallbacks:>10.1%}{simulated:>10.0f}",
+                f"{name:<28}{seed:>10}{total:>10.0f}{requests:>10.0f}{job.final_loss:>10.3f}"
+                f"{job.num_rounds:>10}{job.num_steps / max(job.num_rounds, 1):>10.1f}"
+                f"{missed:>10.1%}{fallbacks:>10.1%}{simulated:>10.0f}",
                 flush=True,
             )
 
@@ -430,6 +440,38 @@ def parse_options() -> argparse.Namespace:
     return parser.parse_args()
 
 
+def load_or_train_agents(
+    options: argparse.Namespace, scenario: Scenario, profile: Profile
+) -> list[Contender]:
+    """The agents of --bundle, or else newly trained ones."""
+    if options.bundle:
+        bundles = [load_bundle(path) for path in options.bundle]
+    else:
+        bundles = [
+            train(scenario, profile, seed=seed, out_dir=options.out / f"seed-{seed}").bundle
+            for seed in range(options.trainings)
+        ]
+    return [learned(bundle, scenario) for bundle in bundles]
+
+
+def show_agents(table: Savings, agents: Sequence[Contender], queue_price: QueuePrice) -> None:
+    """Show the agents' taus in one row, and if there are several, also in a row for each."""
+    contenders = [Contender(queue_price, agent.tau) for agent in agents]
+    if contenders:
+        table.show("learned", *contenders)
+    if len(contenders) > 1:
+        for number, contender in enumerate(contenders, start=1):
+            table.show(f"learned {number}", contender)
+
+
+def list_neighbouring_taus(scenario: Scenario, tau: int) -> tuple[int, ...]:
+    """The job's taus just before and after this one."""
+    assert scenario.job is not None
+    taus = scenario.job.taus
+    row = taus.index(tau)
+    return taus[max(row - 1, 0) : row] + taus[row + 1 : row + 2]
+
+
 def main() -> None:
     options = parse_options()
     scenario, profile = ensure_pair(
@@ -441,17 +483,11 @@ def main() -> None:
     )
     new = on_traces(known, options.traces[1], options.tech) if options.traces else known
 
-    trained = (
-        train(known, profile, seed=seed, out_dir=options.out / f"seed-{seed}").bundle
-        for seed in range(options.trainings)
-    )
-    agents = [
-        learned(bundle, known)
-        for bundle in [load_bundle(path) for path in options.bundle] or trained
-    ]
+    agents = load_or_train_agents(options, known, profile)
     tuner = TauTuner(known, profile)
     rules = {name: tune(tuner) for name, tune in TUNED_TAUS.items()}
-    ruled = partial(Contender, QueuePrice(build_action_set_costs(known, profile)))
+    queue_price = QueuePrice(build_action_set_costs(known, profile))
+    ruled = partial(Contender, queue_price)
     fixed = ruled(rules[FIXED])
 
     def show_policies(
@@ -461,21 +497,15 @@ def main() -> None:
         table = Savings(Episodes(new, profile, FIRST_SEED + np.arange(num_episodes)), fixed)
         for name in names:
             table.show(name, fixed if name == FIXED else ruled(rules[name]), note=str(rules[name]))
-        if agents:
-            table.show("learned", *[ruled(agent.tau) for agent in agents])
-        for number, agent in enumerate(agents if len(agents) > 1 else (), start=1):
-            table.show(f"learned {number}", ruled(agent.tau))
+        show_agents(table, agents, queue_price)
         return table
 
     if options.episodes:
         table = show_policies("tau", profile, options.episodes, list(rules))
         if agents:
             table.show("learned, and it decides the requests too", *agents)
-        assert known.job is not None
-        taus = known.job.taus
-        row = taus.index(fixed.tau.spec.tau)
         # On other traces, another fixed tau may be the best.
-        for tau in taus[max(row - 1, 0) : row] + taus[row + 1 : row + 2]:
+        for tau in list_neighbouring_taus(known, fixed.tau.spec.tau):
             table.show(f"fixed tau {tau}", ruled(TauControl(make_fixed_tau(known.fit, tau))))
     if options.hindsight:
         show_hindsight(new, profile, fixed, FIRST_SEED + np.arange(options.hindsight))

@@ -1,5 +1,6 @@
-"""Other people's servers for benchmarks/serving/backends.py: python -m
-benchmarks.serving.backend_servers triton|kserve|mlserver FILE.onnx PORT
+"""Other makers' servers for benchmarks/serving/backends.py.
+
+    python -m benchmarks.serving.backend_servers triton|kserve|mlserver FILE.onnx PORT
 
 Each serves the file as `net`. KServe and MLServer need a Python with their package and onnxruntime;
 Triton needs `make servers`.

@@ -1,7 +1,9 @@
-"""Benchmark of a site whose edge computes on another program's server, which is killed, frozen, and
-started with other weights.
+"""Benchmark of a site whose edge computes on another program's server.
 
-    python -m benchmarks.serving.backends CLASSIFIER.onnx IMAGES [--server kserve --python ITS/bin/python]
+That server is killed, frozen, and started with other weights.
+
+    python -m benchmarks.serving.backends CLASSIFIER.onnx IMAGES
+        [--server kserve --python ITS/bin/python]
 
 The device is EMULATED to need 0.25 s, and gets 3 requests a second with a deadline of 0.8 s. The
 site's default policy decides. Each response is compared with that of the untouched file, which

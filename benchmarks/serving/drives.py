@@ -1,5 +1,6 @@
-"""Measured drives for links.py: their rates, and the policies that are compared on them, with their
-simulated costs.
+"""Measured drives for links.py.
+
+This module has their rates, and the policies that are compared on them, with their simulated costs.
 """
 
 from __future__ import annotations
@@ -39,8 +40,10 @@ OTHERS = "other-uplinks.jsonl"
 
 
 def write_drives(traces: Path, folder: Path) -> list[TraceRate]:
-    """The first minute of the first uplinks in the file, of different groups, whose median is 1 to
-    15 Mbit/s; a file for each.
+    """Choose the drives, and write a file for each.
+
+    A drive is the first minute of an uplink. The drives are the first in the file whose median is 1
+    to 15 Mbit/s, and are of different groups.
 
     The uplinks of all other groups go into the file OTHERS. Traces of one group can share samples.
     """
@@ -70,8 +73,9 @@ def write_drives(traces: Path, folder: Path) -> list[TraceRate]:
 
 
 def rates_of(drive: TraceRate, seed: int) -> np.ndarray:
-    """Bytes per second on the grid of link_rates.py, as the simulators have them in the episode of
-    this seed.
+    """Bytes per second, as the simulators have them in the episode of this seed.
+
+    The rates are on the grid of link_rates.py.
     """
     return draw_trace(drive, seed, "uplink", "up")
 

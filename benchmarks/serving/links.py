@@ -1,14 +1,15 @@
-"""Benchmark on links that the kernel shapes: who decides and at what cost, large images, idle
-traffic, restarts and floods.
+"""Benchmark on links that the kernel shapes.
+
+It measures who decides and at what cost, large images, idle traffic, restarts and floods.
 
 Needs Linux.
 
     python -m benchmarks.serving.links WORK MODEL PHOTOS [EXPERIMENT...]
 
-Three hosts with keys (network.py) serve a model of images that was added with `drlctl models add`.
-Only the speeds of the tiers are emulated. The first run trains a policy for the site, at 20 Mbit/s
-and a round trip of 30 ms; WORK keeps it, and the logs. Unless a line says otherwise, the link is
-that one, and 4 photographs a second have a deadline of 750 ms.
+Three hosts with keys (namespaces.py) serve a model of images that was added with
+`drlctl models add`. Only the speeds of the tiers are emulated. The first run trains a policy for
+the site, at 20 Mbit/s and a round trip of 30 ms; WORK keeps it, and the logs. Unless a line says
+otherwise, the link is that one, and 4 photographs a second have a deadline of 750 ms.
 """
 
 from __future__ import annotations
@@ -39,7 +40,7 @@ from drlctl.runtime.artifacts.manifest import load_manifest
 from drlctl.runtime.host.steal import StealMeter, is_disturbed
 from drlctl.runtime.messages import Decided, Decision, Observation, Outcome, StartEpisode, Submit
 from drlctl.runtime.models.build import ensure_model
-from drlctl.runtime.transport.link_rates import GRID_S
+from drlctl.runtime.transport.link_rates import GRID_S, TraceRate
 from drlctl.runtime.transport.session import make_session_ids
 from drlctl.runtime.transport.tcp_model import PACKET_BYTES
 
@@ -237,8 +238,9 @@ class Experiments:
         self._site.start_controller()
 
     def waiting(self) -> None:
-        """How much longer the client waits if the policy decides and not the client, over the
-        policy's own time.
+        """How much longer the client waits if the policy decides, and not the client itself.
+
+        The result is divided by the policy's own time.
 
         The two alternate, with one photograph and the same decision. Times of computing and
         queueing are left out, because they vary more.
@@ -285,8 +287,9 @@ class Experiments:
                     self._play(f"drive {number}", drives.DRIVE_S, per_s=2)
 
     def drives(self) -> None:
-        """The cost of five policies on three drives, with the scenario's bursts: live, and
-        simulated with the same requests.
+        """The cost of five policies on three drives, live and simulated with the same requests.
+
+        The requests have the scenario's bursts.
 
         A drive during which the hypervisor took the processors away is played again.
         """
@@ -300,10 +303,8 @@ class Experiments:
             if contender.bundle is not None:
                 self._use(contender.bundle, format_tuned(contender.rule) if contender.rule else "")
             everywhere = comparison.simulated_costs(contender, comparison.others, 100, 1000).mean()
-            print(
-                f"{name}{f' ({contender.decision.label()})' if contender.decision else ''}:"
-                f" simulated on the other uplinks {everywhere:.3f}"
-            )
+            label = f" ({contender.decision.label()})" if contender.decision else ""
+            print(f"{name}{label}: simulated on the other uplinks {everywhere:.3f}")
             for seed, drive in enumerate(comparison.drives, start=1):
                 requests = comparison.requests(seed, len(examples.labels))
                 images = [
@@ -311,21 +312,32 @@ class Experiments:
                     for at_s, example in zip(requests.arrival_s, requests.example, strict=True)
                 ]
                 (simulated,) = comparison.simulated_costs(contender, drive, seed, 1)
-                for _ in range(MAX_ATTEMPTS):
-                    meter = StealMeter()
-                    with self._driving(drives.rates_of(drive, seed)):
-                        outcomes = self._send(images, None, 0.75, contender.decision)
+                for outcomes, steal in self._play_drive(drive, seed, images, contender.decision):
                     live = comparison.live_cost(outcomes)
-                    steal = meter.fraction()
                     costs = (
                         f"live {live:.3f}, simulated {simulated:.3f} ({simulated / live - 1:+.0%})"
                     )
                     print(
                         f"  drive {seed}: {costs}; {_ended(outcomes)}; steal time {steal or 0:.1%}"
                     )
-                    if not is_disturbed(steal):
-                        break
         self._use(load_bundle(self._bundle))
+
+    def _play_drive(
+        self,
+        drive: TraceRate,
+        seed: int,
+        images: Sequence[tuple[float, np.ndarray]],
+        decision: Decision | None,
+    ) -> Iterator[tuple[list[Outcome], float | None]]:
+        """Yield the outcomes and the steal time of each attempt, until one is undisturbed."""
+        for _ in range(MAX_ATTEMPTS):
+            meter = StealMeter()
+            with self._driving(drives.rates_of(drive, seed)):
+                outcomes = self._send(images, None, 0.75, decision)
+            steal = meter.fraction()
+            yield outcomes, steal
+            if not is_disturbed(steal):
+                return
 
     def _use(self, bundle: Bundle, rule: str = "") -> None:
         digest = self._site.release(bundle, rule)
@@ -364,8 +376,10 @@ class Experiments:
         self._network.set_link(20)
 
     def estimates(self) -> None:
-        """The time of a photograph on the uplink and of its response, by the device's estimates
-        just before, over the measured time.
+        """The device's estimate of a transfer's time, over the measured time.
+
+        The transfer is that of a photograph on the uplink and of its response. The estimate is from
+        just before it.
         """
         rng = random.Random(1)
         for mbit in (1, 5, 20, 50):

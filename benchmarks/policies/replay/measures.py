@@ -37,7 +37,7 @@ def _median(results: Results, column: str) -> float:
 
 
 def _throughput_per_s(results: Results, _: Results) -> float:
-    """Answers in a second after the first one, when the pipeline is full.
+    """Responses per second after the first one, when the pipeline is full.
 
     The latencies have a common beginning.
     """
@@ -49,33 +49,56 @@ MEASURES = {
     "speed_up": PaperMeasure(
         "speed-up",
         "{:.2f}",
-        True,
-        lambda own, base: _mean(base, "latency_s") / _mean(own, "latency_s"),
+        more_is_better=True,
+        compute=lambda own, base: _mean(base, "latency_s") / _mean(own, "latency_s"),
     ),
     "latency_ms": PaperMeasure(
-        "latency", "{:.0f} ms", False, lambda own, _: 1e3 * _mean(own, "latency_s")
+        "latency",
+        "{:.0f} ms",
+        more_is_better=False,
+        compute=lambda own, _: 1e3 * _mean(own, "latency_s"),
     ),
     "median_latency_ms": PaperMeasure(
-        "median latency", "{:.0f} ms", False, lambda own, _: 1e3 * _median(own, "latency_s")
+        "median latency",
+        "{:.0f} ms",
+        more_is_better=False,
+        compute=lambda own, _: 1e3 * _median(own, "latency_s"),
     ),
     "throughput_per_s": PaperMeasure(
-        "throughput", "{:.3f}/s", True, _throughput_per_s, is_saturated=True
+        "throughput", "{:.3f}/s", more_is_better=True, compute=_throughput_per_s, is_saturated=True
     ),
     "energy_joules": PaperMeasure(
-        "energy", "{:.1f} J", False, lambda own, _: _mean(own, "energy_joules")
+        "energy",
+        "{:.1f} J",
+        more_is_better=False,
+        compute=lambda own, _: _mean(own, "energy_joules"),
     ),
     "median_energy_joules": PaperMeasure(
-        "median energy", "{:.1f} J", False, lambda own, _: _median(own, "energy_joules")
+        "median energy",
+        "{:.1f} J",
+        more_is_better=False,
+        compute=lambda own, _: _median(own, "energy_joules"),
     ),
     "missed": PaperMeasure(
-        "missed deadlines", "{:.0f}", False, lambda own, _: float(own.get_known("miss").sum())
+        "missed deadlines",
+        "{:.0f}",
+        more_is_better=False,
+        compute=lambda own, _: float(own.get_known("miss").sum()),
     ),
     "missed_share": PaperMeasure(
-        "missed deadlines", "{:.1%}", False, lambda own, _: _mean(own, "miss")
+        "missed deadlines",
+        "{:.1%}",
+        more_is_better=False,
+        compute=lambda own, _: _mean(own, "miss"),
     ),
-    "accuracy": PaperMeasure("accuracy", "{:.1%}", True, lambda own, _: _mean(own, "right")),
+    "accuracy": PaperMeasure(
+        "accuracy", "{:.1%}", more_is_better=True, compute=lambda own, _: _mean(own, "right")
+    ),
     "sent_kb": PaperMeasure(
-        "sent", "{:.0f} kB", False, lambda own, _: _mean(own, "uplink_bytes") / 1e3
+        "sent",
+        "{:.0f} kB",
+        more_is_better=False,
+        compute=lambda own, _: _mean(own, "uplink_bytes") / 1e3,
     ),
 }
 """Name in a replay -> measure."""

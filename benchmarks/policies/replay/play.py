@@ -56,8 +56,9 @@ class PlayedRow(msgspec.Struct, frozen=True, kw_only=True):
     decision: str = ""
     """What ran where, most often."""
     kind: str
-    """`paper` for the paper's own method, `policy` for one of drlctl's, `other` for the rest of the
-    paper's rows.
+    """`paper`, `policy` or `other`.
+
+    They stand for the paper's own method, a policy of drlctl, and the rest of the paper's rows.
     """
 
 
@@ -356,9 +357,7 @@ class _Stage:
         return one_episode(columns), self._in_words(decision) + share
 
     def _weights(self, actions: np.ndarray, exits: np.ndarray) -> np.ndarray:
-        """Weights of the requests, with which each decision's exits have the shares that they have
-        among all inputs.
-        """
+        """Weights of the requests that give each decision's exits their shares among all inputs."""
         model = self.cost_model
         weights = np.ones(len(actions))
         owners, path_exits, shares = (

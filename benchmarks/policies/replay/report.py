@@ -1,6 +1,4 @@
-"""The report of a replay: the paper's figures beside the simulated ones, and who is ahead by how
-much.
-"""
+"""The report of a replay: the paper's figures beside the simulated ones, and who is ahead."""
 
 from __future__ import annotations
 
@@ -35,8 +33,10 @@ def replay_report(replay: Replay, played: Sequence[PlayedExperiment]) -> Report:
 
 
 def grid(played: PlayedExperiment, file_name: str = "") -> Grid:
-    """One line for each row, with two columns for a measure that the paper published: its figure,
-    and the simulator's.
+    """A table with one line for each row.
+
+    A measure that the paper has published gets two columns: the paper's figure, and the
+    simulator's.
     """
     columns = [
         (name, published)
@@ -48,7 +48,11 @@ def grid(played: PlayedExperiment, file_name: str = "") -> Grid:
         MEASURES[name].title + (", published" if published else "") for name, published in columns
     ]
     rows = [
-        (row.name, *(_cell(row, *column) for column in columns), row.decision or "-")
+        (
+            row.name,
+            *(_cell(row, name, published=published) for name, published in columns),
+            row.decision or "-",
+        )
         for row in played.rows
     ]
     return Grid(
@@ -57,8 +61,9 @@ def grid(played: PlayedExperiment, file_name: str = "") -> Grid:
 
 
 def verdicts(played: PlayedExperiment) -> list[str]:
-    """For each of drlctl's policies, a sentence that compares it with the paper's own method in the
-    simulator.
+    """A sentence for each of drlctl's policies that compares it with the paper's own method.
+
+    The comparison uses the simulated figures of both.
     """
     paper = next(row for row in played.rows if row.kind == "paper")
     if not paper.simulated:
@@ -96,7 +101,7 @@ def _is_published(played: PlayedExperiment, name: str) -> bool:
     return any(name in row.published for row in played.rows)
 
 
-def _cell(row: PlayedRow, name: str, published: bool) -> str:
+def _cell(row: PlayedRow, name: str, *, published: bool) -> str:
     figures = row.published if published else row.simulated
     return _text(name, figures[name]) if name in figures else "-"
 

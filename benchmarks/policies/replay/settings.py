@@ -1,5 +1,6 @@
-"""The format of a replay: settings, decisions and published figures of a paper's experiments, in
-one TOML file.
+"""The format of a replay.
+
+One TOML file has the settings, decisions and published figures of a paper's experiments.
 """
 
 from __future__ import annotations
@@ -192,8 +193,9 @@ class Folder(msgspec.Struct, frozen=True):
         )
 
     def _fill(self, value: Any, place: str) -> Any:
-        """The value with numbers in place of columns, which are tables with the keys `file` and
-        `column`.
+        """The value with numbers in place of columns.
+
+        A column is a table with the keys `file` and `column`.
         """
         if not isinstance(value, dict):
             return value

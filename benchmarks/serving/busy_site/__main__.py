@@ -1,9 +1,11 @@
-"""A busy site beside HAProxy and a script: the share of requests that get the untouched model's
-response in time.
+"""A busy site beside HAProxy and a script.
 
-    python -m benchmarks.serving.busy_site WORK CLASSIFIER.onnx PHOTOS --detector YOLOV8.onnx --traces UPLINKS.jsonl.gz
+It measures the share of requests that get the untouched model's response on time.
 
-All systems get the same requests over HTTP, the same quotas of processor time, and the same links,
+    python -m benchmarks.serving.busy_site WORK CLASSIFIER.onnx PHOTOS
+        --detector YOLOV8.onnx --traces UPLINKS.jsonl.gz
+
+All systems get the same requests over HTTP, the same quotas of CPU time, and the same links,
 which the kernel shapes. It needs Linux, root, two quiet cores, haproxy, openssl and aiohttp. A
 system takes about nine minutes for a seed, or more on a slow host. WORK/runs keeps each run with
 all its requests, and a later call plays only those that are missing. WORK/goodput.png is the plot.
@@ -17,7 +19,9 @@ import argparse
 import itertools
 import signal
 import sys
+from collections.abc import Iterator
 from contextlib import ExitStack
+from functools import partial
 from pathlib import Path
 from statistics import median
 
@@ -57,8 +61,9 @@ from drlctl.runtime.artifacts.manifest import load_manifest
 TRAINING = ("quiet", "near", "over")
 """The situations whose records `drlctl-trained` learns from, with the seed 0."""
 HEADROOM = 1.15
-"""A whole core should be so much faster than the first server, so that quotas can make up for its
-slow phases.
+"""A whole core should be so much faster than the first server.
+
+The quotas can then make up for the core's slow phases.
 """
 
 
@@ -138,61 +143,72 @@ def choose_stretch(work: Path) -> float:
     return float(kept.read_text())
 
 
-def run_systems(names: tuple[str, ...], machines: Machines, given: argparse.Namespace) -> None:
-    """Play the runs that the folder lacks.
-
-    The systems take turns, because a shared host changes its speed. The last is a site.
-    """
+def play_row(
+    name: str, system: System, row: str, seed: int, *, machines: Machines, given: argparse.Namespace
+) -> SiteRun:
+    """Let one system play one row with one seed."""
     work = machines.work
-    site = DrlctlSystem(names[-1], machines)
-
-    def run(name: str, system: System, row: str, seed: int) -> SiteRun:
-        situation = SITUATIONS[row]
-        if row.startswith("detector-"):  # its rates are those for a model as fast as the classifier
-            situation = situation._replace(
-                rate_per_s=situation.rate_per_s
-                * count_probes(work, "classifier")
-                / count_probes(work, "detector")
-            )
-
-        rates_mbit = situation.draw_rates(given.traces, seed)
-        arrivals = (situation._replace(duration_s=2) if given.short else situation).draw_arrivals(
-            work, seed
-        )
-        if name in FIXED_CUTS:
-            ends = load_manifest(find_model_folder(work, situation.model)).exit_ends
-            arrivals = [
-                each._replace(decision=f"fp32 x{len(ends) - 1} d{FIXED_CUTS[name]}-e{ends[-1]}")
-                for each in arrivals
-            ]
-
-        bound = 1.0
-        if not situation.patient_share:
-            server_s = (
-                SERVER_S * count_probes(work, situation.model) / count_probes(work, "classifier")
-            )
-            bound = compute_bound(situation, arrivals, rates_mbit, server_s)
-
-        return SiteRun(
-            name, row, seed, bound, play(machines, system, situation, arrivals, rates_mbit)
+    situation = SITUATIONS[row]
+    if row.startswith("detector-"):  # its rates are those for a model as fast as the classifier
+        situation = situation._replace(
+            rate_per_s=situation.rate_per_s
+            * count_probes(work, "classifier")
+            / count_probes(work, "detector")
         )
 
-    needs_training = names[-1] == "drlctl-trained"
+    rates_mbit = situation.draw_rates(given.traces, seed)
+    played = situation._replace(duration_s=2) if given.short else situation
+    arrivals = played.draw_arrivals(work, seed)
+    if name in FIXED_CUTS:
+        ends = load_manifest(find_model_folder(work, situation.model)).exit_ends
+        arrivals = [
+            each._replace(decision=f"fp32 x{len(ends) - 1} d{FIXED_CUTS[name]}-e{ends[-1]}")
+            for each in arrivals
+        ]
+
+    bound = 1.0
+    if not situation.patient_share:
+        server_s = SERVER_S * count_probes(work, situation.model) / count_probes(work, "classifier")
+        bound = compute_bound(situation, arrivals, rates_mbit, server_s)
+
+    return SiteRun(name, row, seed, bound, play(machines, system, situation, arrivals, rates_mbit))
+
+
+def list_missing_runs(
+    names: tuple[str, ...], work: Path, given: argparse.Namespace
+) -> Iterator[tuple[str, int, str, Path]]:
+    """The row, seed, system and file of each chosen run that the folder lacks.
+
+    The systems take turns, because a shared host changes its speed.
+    """
     for row, seed, name in itertools.product(given.situations, given.seeds, names):
         path = work / "runs" / f"{name}.{row}.{seed}.json"
-        if name not in given.systems or not takes_part(name, row, given) or path.exists():
-            continue
+        if name in given.systems and takes_part(name, row, given) and not path.exists():
+            yield row, seed, name, path
+
+
+def run_systems(names: tuple[str, ...], machines: Machines, given: argparse.Namespace) -> None:
+    """Play the runs that the folder lacks. The last of the systems is a site."""
+    site = DrlctlSystem(names[-1], machines)
+    run = partial(play_row, machines=machines, given=given)
+
+    def run_site(name: str, row: str, seed: int) -> SiteRun:
+        if seed == given.seeds[0]:
+            site.forget_requests()
+        done = run(name, site, row, seed)
+        if given.predict and seed == given.seeds[-1]:
+            done.predicted = site.predict()
+        return done
+
+    needs_training = names[-1] == "drlctl-trained"
+    for row, seed, name, path in list_missing_runs(names, machines.work, given):
         if needs_training:
             for recorded in TRAINING:
                 run(name, site, recorded, 0)
             site.train()
             needs_training = False
         if name == names[-1]:
-            if seed == given.seeds[0]:
-                site.forget_requests()
-            done = run(name, site, row, seed)
-            if given.predict and seed == given.seeds[-1]:
-                done.predicted = site.predict()
+            done = run_site(name, row, seed)
         elif name in FIXED_CUTS:
             done = run(name, site, row, seed)
         else:

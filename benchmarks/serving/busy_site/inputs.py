@@ -1,5 +1,6 @@
-"""The inputs in the work folder: models, images, the untouched models' responses, and the rivals'
-certificate.
+"""The inputs in the work folder.
+
+They are the models, the images, the untouched models' responses, and the rivals' certificate.
 """
 
 from __future__ import annotations
@@ -130,9 +131,7 @@ def find_model_folder(work: Path, name: str) -> Path:
 
 
 def export_variants(work: Path) -> None:
-    """Give the rivals drlctl's own int8 graph of the classifier, as one file for each lower
-    resolution.
-    """
+    """Give the rivals drlctl's int8 graph of the classifier, one file per lower resolution."""
     folder = find_model_folder(work, "classifier")
     manifest = load_manifest(folder)
     if (info := manifest.variants.get("int8")) is None or info.weights is None:

@@ -1,5 +1,4 @@
-"""The machines of the site: groups of processes with a home folder, a core, and a quota of its
-time.
+"""The machines of the site: groups of processes with a home folder, a core, and a CPU quota.
 
 The first server has the last core of this host. The other machines, the links and the client share
 the first.
@@ -137,9 +136,7 @@ class Machines:
         return parents + [child for parent in parents for child in parent.children(recursive=True)]
 
     def read_cpu_s(self, *names: str) -> float:
-        """The CPU time that the processes of these machines have used so far, with their ended
-        children.
-        """
+        """The CPU time so far of these machines' processes, with their ended children."""
         return float(
             sum(
                 sum(process.cpu_times()[:4])

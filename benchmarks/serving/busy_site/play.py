@@ -1,5 +1,7 @@
-"""Plays a situation: sends each request at its time without waiting for responses, changes the
-link, and causes the faults.
+"""Plays a situation.
+
+It sends each request at its time without waiting for responses, changes the link, and causes the
+faults.
 """
 
 from __future__ import annotations
@@ -131,13 +133,15 @@ def play(
         for index in range(4)
         for device in range(situation.num_devices)
     ]
-    asyncio.run(send_all(system, situation, first, [], responses, stretch))
+    asyncio.run(send_all(system, situation, first, [], responses, stretch=stretch))
 
     changes = list(plan_changes(machines, system, situation, rates_mbit))
     meter = StealMeter()
     before = psutil.net_io_counters(pernic=True)["far"]
     cpu_before_s = machines.read_cpu_s(*situation.devices)
-    replies = asyncio.run(send_all(system, situation, arrivals, changes, responses, stretch))
+    replies = asyncio.run(
+        send_all(system, situation, arrivals, changes, responses, stretch=stretch)
+    )
     cpu_s = machines.read_cpu_s(*situation.devices) - cpu_before_s
     after = psutil.net_io_counters(pernic=True)["far"]
     network.shell("modem", "tc qdisc del dev near root")
@@ -180,6 +184,7 @@ async def send_all(
     arrivals: Sequence[Arrival],
     changes: Sequence[Change],
     responses: dict[str, ResponseBody],
+    *,
     stretch: float,
 ) -> list[Reply]:
     clock = asyncio.get_running_loop().time

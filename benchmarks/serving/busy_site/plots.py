@@ -23,10 +23,9 @@ LINES = {
 
 
 def plot_goodput(runs: Sequence[SiteRun], path: Path) -> None:
-    """Draw goodput against load with 95 % intervals, for the systems that have played all
-    LOAD_ROWS.
+    """Draw goodput against load with 95 % intervals.
 
-    Without any, it writes nothing.
+    It shows the systems that have played all LOAD_ROWS. Without any, it writes nothing.
     """
     figure = Figure((7.2, 3.2), layout="constrained")
     axes = figure.add_subplot(

@@ -26,13 +26,16 @@ LEAST_QUOTA_US = 1000
 """The kernel refuses less."""
 PROBE_EVERY_S = 0.1
 LEAST_CHANGE = 0.06
-"""Smaller changes leave a quota as it is, because the kernel forgives a group's excess whenever it
-gets a new quota.
+"""Smaller changes leave a quota as it is.
+
+The reason is that the kernel forgives a group's excess whenever the group gets a new quota.
 """
 MAX_SLOW_PROBES = 30
 """Consecutive probes for which a core may be too slow without a warning."""
 PROBE = """<ir_version: 8, opset_import: ["": 17]>
-probe (float[1, 64, 14, 14] x) => (float[1, 64, 14, 14] y) { y = Conv<pads = [1, 1, 1, 1]>(x, kernel) }"""
+probe (float[1, 64, 14, 14] x) => (float[1, 64, 14, 14] y) {
+    y = Conv<pads = [1, 1, 1, 1]>(x, kernel)
+}"""
 
 
 @cache
@@ -71,8 +74,9 @@ def set_quota(group: Path, share: float) -> None:
 
 
 def keep_speeds(core: int, probes_per_s: dict[Path, float]) -> None:
-    """Give each control group the time for so many probes a second on this core, until the process
-    is ended.
+    """Give each control group the time for so many probes a second on this core.
+
+    It runs until the process is ended.
     """
     os.sched_setaffinity(0, [core])
     recent_s: deque[float] = deque(maxlen=3)

@@ -185,9 +185,7 @@ def print_verdict(runs: Sequence[SiteRun]) -> None:
 
 
 def print_targets(runs: Sequence[SiteRun]) -> None:
-    """Check drlctl against the HAProxy that is tuned for each row, on the seeds that both have
-    played.
-    """
+    """Check drlctl against the HAProxy that is tuned for each row, on their common seeds."""
     tuned = {(run.situation, run.seed): run for run in runs if run.system == "haproxy-tuned"}
     pairs: dict[str, list[tuple[SiteRun, SiteRun]]] = {}
     for run in runs:
@@ -196,7 +194,7 @@ def print_targets(runs: Sequence[SiteRun]) -> None:
     if not pairs:
         return
 
-    def report(is_met: bool, target: str, found: str) -> None:
+    def report(target: str, found: str, *, is_met: bool) -> None:
         print(f"{'met' if is_met else 'MISSED'}: {target} ({found})")
 
     leads = {
@@ -213,18 +211,18 @@ def print_targets(runs: Sequence[SiteRun]) -> None:
         if fmean(points) + compute_margin(points) < -MAX_POINTS_BEHIND
     ]
     report(
-        not behind,
         f"no row is clearly more than {MAX_POINTS_BEHIND:g} points behind",
         ", ".join(behind) or "none",
+        is_met=not behind,
     )
     mean_lead = fmean(map(fmean, leads.values()))
-    report(mean_lead > 0, "the mean is ahead", f"{mean_lead:+.1f}")
+    report("the mean is ahead", f"{mean_lead:+.1f}", is_met=mean_lead > 0)
     if "mixed" in pairs:
         urgent = fmean(own.count_urgent() for own, _ in pairs["mixed"])
         report(
-            urgent >= MIN_URGENT_PERCENT,
             f"{MIN_URGENT_PERCENT:g} % of the urgent requests are on time",
             f"{urgent:.1f}",
+            is_met=urgent >= MIN_URGENT_PERCENT,
         )
     for row, name, measure, limit in (
         ("quiet", "the quiet median", SiteRun.find_median_ms, MAX_QUIET_RATIO),
@@ -234,12 +232,14 @@ def print_targets(runs: Sequence[SiteRun]) -> None:
             ratio = fmean(measure(own) for own, _ in pairs[row]) / fmean(
                 measure(rival) for _, rival in pairs[row]
             )
-            report(ratio <= limit, f"{name} takes at most {limit:g} times as long", f"{ratio:.2f}")
+            target = f"{name} takes at most {limit:g} times as long"
+            report(target, f"{ratio:.2f}", is_met=ratio <= limit)
 
 
 def print_degradation(runs: Sequence[SiteRun]) -> None:
-    """The tables of the systems that degrade, their means over the ten rows, and each site's lead
-    over its rival.
+    """Print the tables of the systems that degrade, their means, and each site's lead.
+
+    The means are over the ten rows, and a lead is over the site's rival.
     """
     runs = [run for run in runs if run.system in (*DEGRADING, *DEGRADING.values(), "script-shrink")]
     measures = {
@@ -259,6 +259,11 @@ def print_degradation(runs: Sequence[SiteRun]) -> None:
             if all(rows):
                 print(f"Mean of the ten rows, {name}: {fmean(map(fmean, rows)):.1f}")
 
+    print_goodput_leads(runs)
+
+
+def print_goodput_leads(runs: Sequence[SiteRun]) -> None:
+    """Print how far each site that degrades is ahead of its rival, in each row."""
     goodputs = {(run.system, run.situation, run.seed): run.find_goodput() for run in runs}
     for site, rival in DEGRADING.items():
         leads: dict[str, list[float]] = {}

@@ -81,7 +81,7 @@ def load_model(file: Path) -> PlainModel:
 
 
 def find_boxes(output: np.ndarray) -> list[tuple[int, np.ndarray]]:
-    """Class and corners of the objects in [4 + classes, candidates], after non-maximum suppression."""
+    """Class and corners of each object in [4 + classes, candidates], after suppressing overlaps."""
     candidates = output[:, output[4:].max(axis=0) > MIN_CONFIDENCE].T
     kept: list[tuple[int, np.ndarray]] = []
     for row in sorted(candidates, key=lambda row: -row[4:].max()):

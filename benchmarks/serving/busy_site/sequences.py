@@ -1,5 +1,6 @@
-"""The model and the requests of the row `mixed`: an untrained encoder whose time is proportional to
-the number of tokens.
+"""The model and the requests of the row `mixed`.
+
+The model is an untrained encoder whose time is proportional to the number of tokens.
 """
 
 from __future__ import annotations

@@ -86,7 +86,13 @@ class SiteModel:
     """A model in the work folder, with its pretrained policy."""
 
     def __init__(
-        self, work: Path, name: str, max_similarity: float, degrades: bool, without: Sequence[str]
+        self,
+        work: Path,
+        name: str,
+        max_similarity: float,
+        *,
+        degrades: bool,
+        without: Sequence[str],
     ) -> None:
         folder = find_model_folder(work, name)
         self.scenario = load_scenario(
@@ -173,19 +179,12 @@ class Host(VirtualNode):
         now_s = self._clock.now_s
         manifest = self._site.model.manifest
         share = self._site.find_cpu_share(self._name, now_s)
-        if (
-            share
-            and self._running is None
-            and now_s - self._idle_since_s
-            > CHECK_S + self._slowdown * manifest.full_reference_s / share
-        ):
-            self._speed.set_measured(
-                Speed(
-                    ((manifest.full_variant, self._slowdown / share),),
-                    decoding=self._slowdown / share,
-                )
-            )
-            self._idle_since_s = now_s
+        if share and self._running is None:
+            run_s = self._slowdown * manifest.full_reference_s / share
+            if now_s - self._idle_since_s > CHECK_S + run_s:
+                factor = self._slowdown / share
+                self._speed.set_measured(Speed(((manifest.full_variant, factor),), decoding=factor))
+                self._idle_since_s = now_s
         if (speed := self._speed.report(manifest.full_variant, now_s)) is not None:
             self.handle(Tick(at_s=now_s, speeds={manifest.version: speed}))
         self._clock.at(now_s + CHORES_S, self._do_chores)
@@ -330,7 +329,7 @@ class VirtualSite:
             send.num_bytes,
         )
 
-    def _connect(self, server: str, is_open: bool) -> None:
+    def _connect(self, server: str, *, is_open: bool) -> None:
         self.hosts[server].machine = self.hosts[server].build()
         for name in self.situation.devices:
             self.hosts[name].handle(
@@ -344,12 +343,14 @@ class VirtualSite:
 
     def play(self, arrivals: list[Arrival]) -> list[Outcome]:
         """The outcomes of these requests, which follow four others on each device."""
+        connect = partial(self._connect, is_open=True)
+        disconnect = partial(self._connect, is_open=False)
         for server in self.situation.servers:
-            self.clock.at(1.0, self._connect, server, True)
+            self.clock.at(1.0, connect, server)
         for fault in self.situation.faults:
             if fault.kind == "killed":
-                self.clock.at(WARM_S + fault.start_s, self._connect, "first", False)
-                self.clock.at(WARM_S + fault.end_s + RESTART_S, self._connect, "first", True)
+                self.clock.at(WARM_S + fault.start_s, disconnect, "first")
+                self.clock.at(WARM_S + fault.end_s + RESTART_S, connect, "first")
 
         first = [
             Arrival(0.6 * index - 2.4, device, arrivals[0].file)

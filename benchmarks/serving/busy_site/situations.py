@@ -181,8 +181,10 @@ TEN_ROWS = tuple(SITUATIONS)[:10]
 
 @cache
 def find_drives(traces: Path, duration_s: float) -> list[list[float]]:
-    """Of each uplink in a file, the first part that starts well, has a median of 1 to 15 Mbit/s,
-    and is down 10 to 30 % of the time.
+    """The first suitable part of each uplink in a file.
+
+    A part is suitable if it starts well, has a median of 1 to 15 Mbit/s, and is down 10 to 30 % of
+    the time.
     """
     with gzip.open(traces) as lines:
         uplinks = [trace for trace in map(json.loads, lines) if trace["direction"] == "up"]

@@ -32,9 +32,11 @@ SINGLE_TUNINGS = {
 """Rival -> the one configuration that it has in all rows."""
 OVERFLOW = Tuning(2, 4, 450, fails_over=True)
 ON_OVERFLOW = 8
-"""The one configuration of the HAProxy that overflows: the full model on the servers, a cheap one
-on the device, and then so many requests for a cheap one on the first server. A queueing model chose
-these limits and the variants, over the ten rows and 2x.
+"""The one configuration of the HAProxy that overflows.
+
+It uses the full model on the servers, a cheap one on the device, and then so many requests for a
+cheap one on the first server. A queueing model chose these limits and the variants, over the ten
+rows and 2x.
 """
 CHEAP_FILES = {
     "haproxy-overflow": {"server": "int8-160", "device": "int8-128"},

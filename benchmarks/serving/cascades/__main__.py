@@ -98,7 +98,7 @@ def play_stream(part: str, machines: Machines, photos: Photos) -> dict[str, Stre
 
 
 def play_row(
-    row: str, seed: int, name: str, system: System, machines: Machines, photos: Photos
+    row: str, seed: int, name: str, system: System, *, machines: Machines, photos: Photos
 ) -> SiteRun:
     situation = ROWS[row]
     rng = random.Random(seed)
@@ -126,9 +126,8 @@ def play_rows(given: argparse.Namespace, machines: Machines, photos: Photos) -> 
             for name, system in systems.items():
                 path = machines.work / "runs" / f"{name}.{row}.{seed}.json"
                 if not path.exists():
-                    path.write_bytes(
-                        msgspec.json.encode(play_row(row, seed, name, system, machines, photos))
-                    )
+                    played = play_row(row, seed, name, system, machines=machines, photos=photos)
+                    path.write_bytes(msgspec.json.encode(played))
                 run = msgspec.json.decode(path.read_bytes(), type=SiteRun)
                 print(
                     f"{row}, seed {seed}, {name}: goodput {run.find_goodput():.1f} % of"

@@ -1,4 +1,6 @@
-"""The work folder: a ResNet-50 for the shop's products, the photographs, and the untouched model's
+"""The inputs in the work folder.
+
+They are a ResNet-50 for the shop's products, the photographs, and the untouched model's
 predictions.
 """
 

@@ -1,5 +1,7 @@
-"""A steady stream of requests: the share of lossy responses, their agreement with the untouched
-model, and the CPU time.
+"""A steady stream of requests.
+
+It measures the share of lossy responses, their agreement with the untouched model, and the CPU
+time.
 """
 
 from __future__ import annotations
@@ -54,7 +56,7 @@ def send_stream(
 
     cpu_before_s = machines.read_cpu_s(EDGE, DEVICE)
     replies = asyncio.run(
-        send_all(site, Situation(0, 0, inputs="photos"), arrivals, [], responses, 1.0)
+        send_all(site, Situation(0, 0, inputs="photos"), arrivals, [], responses, stretch=1.0)
     )
     cpu_s = machines.read_cpu_s(EDGE, DEVICE) - cpu_before_s
 

@@ -1,5 +1,6 @@
-"""Makes ONNX Runtime misbehave for marked inputs, in each process that has this folder in its
-PYTHONPATH.
+"""Makes ONNX Runtime misbehave for marked inputs.
+
+It does so in each process that has this folder in its PYTHONPATH.
 
 A run sleeps instead of computing, so that nodes on one host do not compete for its cores.
 """
