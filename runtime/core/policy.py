@@ -184,6 +184,7 @@ class PolicyStore(Protocol):
         max_drift: float,
         *,
         allowance: Allowance,
+        *,
         measured_power: ComputePower | None,
     ) -> DevicePolicy:
         """Make a released policy ready.
