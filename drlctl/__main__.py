@@ -8,8 +8,9 @@ import os
 
 
 def main() -> None:
-    """Run the command line, with one thread per process by default, which must be set before numpy
-    is imported.
+    """Run the command line, with one thread per process by default.
+
+    The number of threads must be set before numpy is imported.
     """
     for variable in ("OMP_NUM_THREADS", "OPENBLAS_NUM_THREADS", "MKL_NUM_THREADS"):
         os.environ.setdefault(variable, "1")

@@ -102,9 +102,7 @@ RENAMED_OPTIONS = {
 
 
 class Command(TyperCommand):
-    """A command that accepts `--site=FOLDER` even if its --site is a flag and the folder is an
-    argument.
-    """
+    """A command that accepts `--site=FOLDER` even if --site is a flag and FOLDER an argument."""
 
     def parse_args(self, ctx: Any, args: list[str]) -> list[str]:
         """Parse the words of the command line. `ctx` is typer's context."""
@@ -112,10 +110,11 @@ class Command(TyperCommand):
             if any(word.partition("=")[0] == old for word in args):
                 ctx.fail(f"{old} is now {new}")
 
-        if any(
+        has_site_flag = any(
             "--site" in parameter.opts and getattr(parameter, "is_flag", False)
             for parameter in self.params
-        ):
+        )
+        if has_site_flag:
             args = [
                 part
                 for word in args
@@ -166,7 +165,7 @@ for module in (module for modules in GROUPS.values() for module in modules):
         app.command(_get_name(module), cls=Command)(module.command)
 
 
-def show_version(wanted: bool) -> None:
+def show_version(*, wanted: bool) -> None:
     """Print the version and exit, if `wanted`."""
     if wanted:
         from importlib.metadata import version
@@ -177,6 +176,7 @@ def show_version(wanted: bool) -> None:
 
 @app.callback()
 def options(
+    *,
     version: Annotated[
         bool,
         typer.Option(
@@ -205,7 +205,7 @@ def options(
 def run() -> None:
     """Run this process's command line.
 
-    Those that restart a machine skip the parser, whose imports would delay it by a quarter.
+    The commands that restart a machine skip the parser, whose imports would delay it by a quarter.
     """
     try:
         match sys.argv[1:]:

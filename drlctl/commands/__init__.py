@@ -1,3 +1,1 @@
-"""The commands: each module reads the command line, calls one function of the library and prints
-the result.
-"""
+"""The commands: each reads the command line, calls the library and prints the result."""

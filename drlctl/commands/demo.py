@@ -88,11 +88,8 @@ def command(
     if as_json:
         print_json(result)
     else:
-        print_report(
-            Report(
-                "", [Section("", [*make_verdict_blocks(result.summary, result.live), Text(lines)])]
-            )
-        )
+        blocks = [*make_verdict_blocks(result.summary, result.live), Text(lines)]
+        print_report(Report("", [Section("", blocks)]))
     if quick:
         note("--quick shows that everything works, not how good the policy is")
     raise typer.Exit(1 if result.live.failures else 0)

@@ -12,10 +12,9 @@ by default    live, on new nodes on this host (evaluation.py)
 from __future__ import annotations
 
 import re
-from collections.abc import Callable
 from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated, Any
+from typing import TYPE_CHECKING, Annotated, Any, NamedTuple, NoReturn
 
 import typer
 
@@ -35,13 +34,13 @@ from drlctl.console.completion import complete_bundle, complete_policy, complete
 from drlctl.console.output import ProgressLine, note, show
 
 if TYPE_CHECKING:
-    from drlctl.envs.pairing import ProfiledScenario
     from drlctl.envs.scenario import Scenario
     from drlctl.experiments.results.runs import RunFolder
     from drlctl.experiments.studies.policies.summary import Summary
     from drlctl.workflows.comparison.on_site import SiteComparison
 
-NUM_EPISODES, NUM_SITE_EPISODES = 200, 60
+NUM_EPISODES = 200
+NUM_SITE_EPISODES = 60
 LIVE_KEYS = (
     "evaluation.",
     "objective.",
@@ -50,6 +49,35 @@ LIVE_KEYS = (
     "workload.burst_rate_per_s",
 )
 """Beginnings of the only keys that --set may change when the policies run on a site's machines."""
+
+
+class _Options(NamedTuple):
+    """The options that the three branches use. Their help is in `command`."""
+
+    model: str
+    settings: list[str] | None
+    profile: Path | None
+    bundles: list[Path]
+    simulated: bool
+    episodes: int | None
+    ray: str
+    policies: list[str]
+    """The names of the policies."""
+    own: dict[str, list[str]]
+    """The training seeds of each policy that is given as NAME=A,B,C."""
+    reference: str | None
+    sweep: str
+    seeds: str
+    requests: int | None
+    out: Path
+    name: str | None
+    wide: bool
+    as_json: bool
+
+    @property
+    def first_bundle(self) -> Path | None:
+        """The first --bundle; None if there is none."""
+        return self.bundles[0] if self.bundles else None
 
 
 def command(
@@ -167,163 +195,228 @@ def command(
     bundles = bundle or []
     names, own = _split_trainings(policy or [])
     scenarios = scenario or [_find_scenario(bundles)]
-    if simulated and seeds:
+    options = _Options(
+        model=model,
+        settings=settings,
+        profile=profile,
+        bundles=bundles,
+        simulated=simulated,
+        episodes=episodes,
+        ray=ray,
+        policies=names,
+        own=own,
+        reference=reference,
+        sweep=sweep,
+        seeds=seeds,
+        requests=requests,
+        out=out,
+        name=name,
+        wide=wide,
+        as_json=as_json,
+    )
+    _check_options(options, len(scenarios), site=site)
+
+    from drlctl.envs.scenario import load_scenario
+    from drlctl.runtime.host.extras import require
+    from drlctl.workflows.comparison.evaluation import override_evaluation
+    from drlctl.workflows.comparison.policies import read_bundled_model
+
+    if ray:
+        require("ray")
+    if not model:
+        options = options._replace(model=read_bundled_model(options.first_bundle))
+
+    # `_compare_on_site` and `_compare_live` end the command.
+    if site:
+        _compare_on_site(scenario[0] if scenario else "", options)
+    chosen = [load_scenario(each, settings=settings) for each in scenarios]
+    if not simulated:
+        _compare_live(chosen[0], options)
+
+    chosen = [override_evaluation(each, (), requests) for each in chosen]
+    if sweep:
+        _run_sweep(chosen, options)
+    else:
+        _compare_simulated(chosen, options)
+
+
+def _check_options(options: _Options, num_scenarios: int, *, site: bool) -> None:
+    """Raise a usage error for options that do not fit the chosen branch."""
+    if options.simulated and options.seeds:
         raise typer.BadParameter(
             "--simulated draws its own seeds; give --episodes", param_hint="--seeds"
         )
-    if not (simulated or site) and (episodes or ray):
+    if not (options.simulated or site) and (options.episodes or options.ray):
         raise typer.BadParameter(
             "--episodes and --ray need --simulated or --site; a live evaluation has one episode"
             " for each of --seeds"
         )
-    if (sweep or own) and (site or not simulated):
+    if (options.sweep or options.own) and (site or not options.simulated):
         raise typer.BadParameter("--sweep and --policy NAME=A,B,C need --simulated, without --site")
+
+    has_several = num_scenarios > 1 or len(options.bundles) > 1
     if site:
-        _check_site_options(
-            profile, max(len(scenarios), len(bundles)), [] if simulated else settings or []
-        )
-    if not simulated and (len(scenarios) > 1 or len(bundles) > 1):
+        _check_site_options(options, has_several=has_several)
+    if has_several and not options.simulated:
         raise typer.BadParameter(
             "a live evaluation has one scenario and at most one bundle; add --simulated to compare"
             " several"
         )
 
-    from drlctl.envs.scenario import load_scenario
-    from drlctl.runtime.host.extras import require
-    from drlctl.workflows.comparison.evaluation import evaluate_live, override_evaluation, plan_live
-    from drlctl.workflows.comparison.policies import read_bundled_model
-    from drlctl.workflows.profiles.profiling import ensure_pair
 
-    if ray:
-        require("ray")
-    first_bundle = bundles[0] if bundles else None
-    model = model or read_bundled_model(first_bundle)
-    if site:
-        from drlctl.workflows.comparison.on_site import (
-            choose_seeds,
-            count_requests,
-            evaluate_site,
-            plan_comparison,
-            simulate_site,
+def _check_site_options(options: _Options, *, has_several: bool) -> None:
+    """Raise a usage error for options that do not fit --site.
+
+    `has_several` says whether more than one folder or bundle is given.
+    """
+    if options.profile or has_several:
+        raise typer.BadParameter(
+            "it takes one site's folder and one bundle at most, and no --profile",
+            param_hint="--site",
         )
 
-        found = measure_site(
-            scenario[0] if scenario else "", model, settings, only_connected=not simulated
-        )
-        profiled = override_evaluation(
-            found.pair.scenario,
-            parse_seeds(seeds) or choose_seeds(found),
-            requests or count_requests(found),
-        )
-        with ProgressLine() as progress:
-            progress("tuning the heuristics", 0.0)
-            plan = plan_comparison(
-                found._replace(pair=found.pair._replace(scenario=profiled)),
-                first_bundle,
-                names,
-                reference,
-            )
-            run = simulate_site if simulated else partial(evaluate_site, num_requests=requests)
-            folder, summary = run(
-                plan,
-                episodes or profiled.scale_episodes(NUM_SITE_EPISODES),
-                out,
-                name,
-                ray,
-                progress,
-            )
-        show_run(folder, wide=wide, as_json=as_json)
-        _show_taus(plan, episodes or NUM_EPISODES, folder, ray, wide=wide, as_json=as_json)
-        raise typer.Exit(1 if summary.failures else 0)
-
-    chosen = [load_scenario(each, settings=settings) for each in scenarios]
-    if not simulated:
-        evaluated, names = plan_live(chosen[0], model, profile, names, parse_seeds(seeds), requests)
-        with ProgressLine() as progress:
-            folder, summary = evaluate_live(
-                *evaluated,
-                bundle=first_bundle,
-                names=names,
-                reference=reference,
-                root=out,
-                name=name,
-                progress=progress,
-            )
-        show_run(folder, wide=wide, as_json=as_json)
-        raise typer.Exit(1 if summary.failures else 0)
-
-    chosen = [override_evaluation(each, (), requests) for each in chosen]
-    make_pair = partial(ensure_pair, model=model, path=profile)
-    options = {"bundles": bundles, "names": names, "own": own, "reference": reference, "ray": ray}
-    if sweep:
-        show_run(
-            _run_sweep(chosen, sweep, make_pair, episodes, root=out, name=name, **options),
-            wide=wide,
-            as_json=as_json,
-        )
-    else:
-        _compare_simulated(
-            list(map(make_pair, chosen)), episodes, out, name, options, wide=wide, as_json=as_json
+    may_run_live = all(setting.startswith(LIVE_KEYS) for setting in options.settings or ())
+    if not options.simulated and not may_run_live:
+        raise typer.BadParameter(
+            f"on a site's machines it changes only {', '.join(LIVE_KEYS)}; add --simulated",
+            param_hint="--set",
         )
 
 
-def _run_sweep(
-    scenarios: list[Scenario],
-    sweep: str,
-    make_pair: Callable[[Scenario], ProfiledScenario],
-    episodes: int | None,
-    **options: Any,
-) -> RunFolder:
+def _compare_on_site(site_folder: str, options: _Options) -> NoReturn:
+    """Compare the policies in the simulator of a site, and without --simulated on its machines.
+
+    Exits with code 1 if an episode has failed.
+    """
+    from drlctl.workflows.comparison.evaluation import override_evaluation
+    from drlctl.workflows.comparison.on_site import (
+        choose_seeds,
+        count_requests,
+        evaluate_site,
+        plan_comparison,
+        simulate_site,
+    )
+
+    site = measure_site(
+        site_folder, options.model, options.settings, only_connected=not options.simulated
+    )
+    seeds = parse_seeds(options.seeds) or choose_seeds(site)
+    num_requests = options.requests or count_requests(site)
+    scenario = override_evaluation(site.pair.scenario, seeds, num_requests)
+    site = site._replace(pair=site.pair._replace(scenario=scenario))
+
+    with ProgressLine() as progress:
+        progress("tuning the heuristics", 0.0)
+        plan = plan_comparison(site, options.first_bundle, options.policies, options.reference)
+        num_episodes = options.episodes or scenario.scale_episodes(NUM_SITE_EPISODES)
+        evaluate_on_machines = partial(evaluate_site, num_requests=options.requests)
+        run = simulate_site if options.simulated else evaluate_on_machines
+        folder, summary = run(
+            plan,
+            num_episodes,
+            root=options.out,
+            name=options.name,
+            ray=options.ray,
+            progress=progress,
+        )
+
+    show_run(folder, wide=options.wide, as_json=options.as_json)
+    _show_taus(plan, folder, options)
+    raise typer.Exit(1 if summary.failures else 0)
+
+
+def _compare_live(scenario: Scenario, options: _Options) -> NoReturn:
+    """Compare the policies on new nodes on this host.
+
+    Exits with code 1 if an episode has failed.
+    """
+    from drlctl.workflows.comparison.evaluation import evaluate_live, plan_live
+
+    pair, names = plan_live(
+        scenario,
+        options.model,
+        options.profile,
+        options.policies,
+        seeds=parse_seeds(options.seeds),
+        num_requests=options.requests,
+    )
+    with ProgressLine() as progress:
+        folder, summary = evaluate_live(
+            *pair,
+            bundle=options.first_bundle,
+            names=names,
+            reference=options.reference,
+            root=options.out,
+            name=options.name,
+            progress=progress,
+        )
+
+    show_run(folder, wide=options.wide, as_json=options.as_json)
+    raise typer.Exit(1 if summary.failures else 0)
+
+
+def _run_sweep(scenarios: list[Scenario], options: _Options) -> None:
+    """Run and show a simulated comparison at each value of the key that --sweep names."""
     from drlctl.workflows.comparison.sweep import evaluate_sweep, parse_sweep
+    from drlctl.workflows.profiles.profiling import ensure_pair
 
     scenario, *others = scenarios
     if others:
         raise typer.BadParameter(
             f"it takes one scenario, got {len(scenarios)}", param_hint="--sweep"
         )
-    num_episodes = episodes or scenario.scale_episodes(NUM_EPISODES)
+
+    make_pair = partial(ensure_pair, model=options.model, path=options.profile)
+    num_episodes = options.episodes or scenario.scale_episodes(NUM_EPISODES)
     with ProgressLine() as progress:
-        return evaluate_sweep(
+        folder = evaluate_sweep(
             scenario,
-            *parse_sweep(sweep),
+            *parse_sweep(options.sweep),
             make_pair,
             num_episodes=num_episodes,
+            root=options.out,
+            name=options.name,
             progress=progress,
-            **options,
+            **_get_simulation_arguments(options),
         )
+    show_run(folder, wide=options.wide, as_json=options.as_json)
 
 
-def _compare_simulated(
-    pairs: list[ProfiledScenario],
-    episodes: int | None,
-    out: Path,
-    name: str | None,
-    options: dict[str, Any],
-    *,
-    wide: bool,
-    as_json: bool,
-) -> None:
-    """Run and show a comparison for each scenario.
-
-    `options`: further arguments of `evaluate_simulated`.
-    """
+def _compare_simulated(scenarios: list[Scenario], options: _Options) -> None:
+    """Run and show a simulated comparison for each scenario."""
     from drlctl.workflows.comparison.simulation import evaluate_simulated
+    from drlctl.workflows.profiles.profiling import ensure_pair
 
-    shared = out / name if name is not None and len(pairs) > 1 else None
+    pairs = [ensure_pair(each, options.model, options.profile) for each in scenarios]
+    shared = None  # the folder that holds the runs of several scenarios
+    if options.name is not None and len(pairs) > 1:
+        shared = options.out / options.name
+
     summaries = []
     for pair in pairs:
         with ProgressLine() as progress:
             folder, summary = evaluate_simulated(
                 *pair,
-                num_episodes=episodes or pair.scenario.scale_episodes(NUM_EPISODES),
-                root=shared or out,
-                name=None if shared else name,
+                num_episodes=options.episodes or pair.scenario.scale_episodes(NUM_EPISODES),
+                root=shared or options.out,
+                name=None if shared else options.name,
                 progress=progress,
-                **options,
+                **_get_simulation_arguments(options),
             )
-        show_run(folder, wide=wide, as_json=as_json, quiet=as_json)
+        show_run(folder, wide=options.wide, as_json=options.as_json, quiet=options.as_json)
         summaries.append(summary)
-    _show_simulated(summaries, shared, wide=wide, as_json=as_json)
+    _show_simulated(summaries, shared, wide=options.wide, as_json=options.as_json)
+
+
+def _get_simulation_arguments(options: _Options) -> dict[str, Any]:
+    """The keyword arguments that `evaluate_sweep` and `evaluate_simulated` get alike."""
+    return {
+        "bundles": options.bundles,
+        "names": options.policies,
+        "own": options.own,
+        "reference": options.reference,
+        "ray": options.ray,
+    }
 
 
 def _split_trainings(policies: list[str]) -> tuple[list[str], dict[str, list[str]]]:
@@ -340,19 +433,6 @@ def _split_trainings(policies: list[str]) -> tuple[list[str], dict[str, list[str
     return names, own
 
 
-def _check_site_options(profile: Path | None, num_given: int, live_settings: list[str]) -> None:
-    if profile or num_given > 1:
-        raise typer.BadParameter(
-            "it takes one site's folder and one bundle at most, and no --profile",
-            param_hint="--site",
-        )
-    if not all(setting.startswith(LIVE_KEYS) for setting in live_settings):
-        raise typer.BadParameter(
-            f"on a site's machines it changes only {', '.join(LIVE_KEYS)}; add --simulated",
-            param_hint="--set",
-        )
-
-
 def _show_simulated(
     summaries: list[Summary], shared: Path | None, *, wide: bool, as_json: bool
 ) -> None:
@@ -361,31 +441,26 @@ def _show_simulated(
     from drlctl.experiments.output.tables import write_tables
     from drlctl.experiments.studies.policies.tables import make_scenarios_grid
 
-    report = Report(
-        "", [Section("", [make_scenarios_grid(summaries)] if len(summaries) > 1 else [])]
-    )
+    grids = [make_scenarios_grid(summaries)] if len(summaries) > 1 else []
+    report = Report("", [Section("", grids)])
     if shared is not None:
         write_tables(report, shared)
     show(summaries, report, wide=wide, as_json=as_json)
 
 
-def _show_taus(
-    plan: SiteComparison, num_episodes: int, run: RunFolder, ray: str, *, wide: bool, as_json: bool
-) -> None:
-    """If the site's policy decides tau, compare its choices with the rules for tau, and show the
-    result.
-    """
+def _show_taus(plan: SiteComparison, run: RunFolder, options: _Options) -> None:
+    """If the site's policy decides tau, compare it with the rules for tau and show the result."""
     from drlctl.workflows.site_tau import compare_taus
 
     with ProgressLine() as progress:
-        folder = compare_taus(plan, num_episodes, run, ray, progress)
+        folder = compare_taus(plan, options.episodes or NUM_EPISODES, run, options.ray, progress)
     if folder is not None:
         note("beside the site's last training job, the policy's taus against the rules for tau:")
-        show_run(folder, wide=wide, as_json=as_json, quiet=as_json)
+        show_run(folder, wide=options.wide, as_json=options.as_json, quiet=options.as_json)
 
 
 def _find_scenario(bundles: list[Path]) -> str:
-    """The scenario that `drlctl train --site` saved beside the first bundle, or else `congested`."""
+    """The scenario that `drlctl train --site` saved beside the first bundle, else `congested`."""
     if bundles:
         folder = bundles[0].absolute().parent
         kept = (folder.parent if folder.name.startswith("seed-") else folder) / "scenario.toml"

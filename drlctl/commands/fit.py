@@ -7,7 +7,7 @@ new version of the model, and with --release rolls it out.
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Collection, Sequence
 from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated
@@ -42,8 +42,10 @@ from drlctl.console.completion import complete_model, complete_scenario
 from drlctl.console.output import ProgressLine, note, show
 
 if TYPE_CHECKING:
+    from drlctl.envs.scenario import Scenario
     from drlctl.experiments.studies.fit.run import FitRun, TrainedVersion
     from drlctl.site.releases import RolloutMode
+    from drlctl.workflows.jobs.machines import Machines
     from drlctl.workflows.jobs.own_data import OnClients
 
 
@@ -188,27 +190,17 @@ def command(
     of the scenario's [fit] and [topology], like fit.compressor=qsgd8 or topology.num_edges=2.
     """
     from drlctl.experiments.output.terminal import print_grid
-    from drlctl.operate.releasing import adopt_versions_in_use
     from drlctl.runtime.config.factories import identify_code
     from drlctl.site.folder import find_site_dir
-    from drlctl.site.members import has_members
-    from drlctl.site.releases import read_site_key
     from drlctl.workflows.jobs import fitting, machines
 
     given = find_given_options(context)
     refuse_between(given)
-    if release and not build:
-        raise typer.BadParameter(
-            "it needs a new version; leave out --no-build", param_hint="--release"
-        )
     site = site or find_site_dir()
     if release:
-        read_site_key(site)  # fails before the training
-    # A scenario or --clients starts nodes on this host. So does a command without --model, --site
-    # or --client, if there is no site.
-    is_on_site = not (scenario or clients) and bool(
-        model or ON_MACHINES & given or has_members(site)
-    )
+        _check_release(site, build=build)
+    starts_nodes = bool(scenario or clients)
+    is_on_site = not starts_nodes and _is_site_meant(site, model, given)
     names = read_classes(classes) if classes is not None else ()
     options = [
         *as_settings(
@@ -230,47 +222,106 @@ def command(
         *(settings or ()),
     ]
     strategies = (strategy,) if strategy else ()
-    options += [f"fit.aggregator={identify_code(target)}" for target in strategies]
-    on_clients: OnClients = (lambda _: None) if as_json else partial(print_grid, wide=wide)
+    if strategy:
+        options.append(f"fit.aggregator={identify_code(strategy)}")
+
+    on_clients: OnClients = _show_nothing if as_json else partial(print_grid, wide=wide)
     start: Callable[..., FitRun]
     if resume is not None:
         start = partial(fitting.resume, resume, on_clients=on_clients, strategies=strategies)
     elif is_on_site:
         site = machines.locate_site(site)
-        adopt_versions_in_use(site)  # nobody may have waited for the last rollout
-        chosen = load_site_job(site, options, data)
-        found = machines.select_machines(
-            site, client or (), needs_cloud=chosen.fit.architecture == "hierarchical"
-        )
-        if release and len(found.devices) == 1:
-            note("--release needs two devices to check each other; release the result yourself")
+        chosen, found = _plan_site_job(site, options, data, client, release=release)
         start = partial(
             fitting.fit_on_machines, chosen, found, root=out, run_name=name, on_clients=on_clients
         )
     else:
-        if model and not scenario:
-            scenario = "local"
-            options = [*make_model_defaults(options), *options]
-        chosen = load_job_scenario(scenario or "calm", options)
-        if release and not chosen.fit.model:
-            raise typer.BadParameter("it needs --model", param_hint="--release")
+        chosen = _plan_local_job(scenario, model, options, release=release)
         start = partial(
             fitting.fit, chosen, (chosen.fit,), strategies=strategies, root=out, run_name=name
         )
+
     trained = run_and_show(start, wide=wide, as_json=as_json, build=build)
     if release:
-        if trained is None:
-            raise typer.BadParameter("this run has trained no model", param_hint="--release")
-        _release(site, trained, "trial" if canary else "direct")
+        _release(site, trained, canary=canary)
 
 
-def _release(site: Path, version: TrainedVersion, mode: RolloutMode) -> None:
-    """Roll the version out.
+def _check_release(site: Path, *, build: bool) -> None:
+    """Raise before the training begins if its result could not be released to the site."""
+    from drlctl.site.releases import read_site_key
+
+    if not build:
+        raise typer.BadParameter(
+            "it needs a new version; leave out --no-build", param_hint="--release"
+        )
+    read_site_key(site)  # raises if the folder is no site
+
+
+def _is_site_meant(site: Path, model: str, given: Collection[str]) -> bool:
+    """Whether a command without a scenario and --clients trains on the machines of a site.
+
+    It does if it has --model, --site or --client, or if there is a site. Otherwise it starts nodes
+    on this host.
+    """
+    from drlctl.site.members import has_members
+
+    return bool(model or ON_MACHINES.intersection(given) or has_members(site))
+
+
+def _show_nothing(_: object) -> None:
+    """Stand in for the table of the clients, which must not appear in JSON output."""
+
+
+def _plan_site_job(
+    site: Path, settings: Sequence[str], data: str, devices: list[str] | None, *, release: bool
+) -> tuple[Scenario, Machines]:
+    """The scenario of a job on a site, and the machines that take part.
+
+    Args:
+        site: The site's folder.
+        settings: The job's options, as `--set` settings.
+        data: The name under which the devices keep their data; empty for the default.
+        devices: The names of the devices that take part; None for all.
+        release: Whether the result is to be released.
+    """
+    from drlctl.operate.releasing import adopt_versions_in_use
+    from drlctl.workflows.jobs.machines import select_machines
+
+    adopt_versions_in_use(site)  # nobody may have waited for the last rollout
+    scenario = load_site_job(site, settings, data)
+    needs_cloud = scenario.fit.architecture == "hierarchical"
+    machines = select_machines(site, devices or (), needs_cloud=needs_cloud)
+    if release and len(machines.devices) == 1:
+        note("--release needs two devices to check each other; release the result yourself")
+    return scenario, machines
+
+
+def _plan_local_job(name: str, model: str, settings: Sequence[str], *, release: bool) -> Scenario:
+    """The scenario of a job on new nodes on this host.
+
+    Without the name of a scenario, it is `local` if there is a model, and otherwise `calm`.
+    """
+    if model and not name:
+        name = "local"
+        settings = [*make_model_defaults(settings), *settings]
+
+    scenario = load_job_scenario(name or "calm", settings)
+    if release and not scenario.fit.model:
+        raise typer.BadParameter("it needs --model", param_hint="--release")
+    return scenario
+
+
+def _release(site: Path, version: TrainedVersion | None, *, canary: bool) -> None:
+    """Roll the version out. Raises a usage error if there is none.
 
     Once it is in use, the model's name points to it, so that the next job starts from it.
     """
     from drlctl.operate.releasing import adopt_versions_in_use, follow, release_trained
 
+    if version is None:
+        raise typer.BadParameter("this run has trained no model", param_hint="--release")
+
+    mode: RolloutMode = "trial" if canary else "direct"
     release, order = release_trained(site, version, mode, note)
     note(f"release {release.number}: {release.label}")
     end = follow(site, order, note)

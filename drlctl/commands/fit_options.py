@@ -1,5 +1,4 @@
-"""Turn the options of `drlctl fit` into the scenario of a training job, and refuse options that
-would have no effect.
+"""Turn the options of `drlctl fit` into a job's scenario, and refuse those without effect.
 
 An option about the job first becomes a `--set` setting: `--rounds 5` becomes `fit.rounds=5`.
 `load_job_scenario` applies the settings to a scenario, for nodes on this host. `load_site_job`
@@ -78,8 +77,9 @@ _NEEDS: dict[str, tuple[str, Callable[[FitJob], bool]]] = {
     "fit.labels_stay": ("--architecture split", lambda job: job.architecture == "split"),
     "fit.peers": ("--architecture gossip", lambda job: job.architecture == "gossip"),
 }
-"""Key -> (the option or setting without which the key has no effect, a test whether a job has that
-option or setting).
+"""Keys that have an effect only together with another option or setting.
+
+Each maps to that option or setting, and to a test of whether a job has it.
 """
 
 AFTER_THE_JOB = frozenset({"build", "release", "canary", "site"})
@@ -181,8 +181,9 @@ def _read_values(settings: Sequence[str]) -> dict[str, str]:
 
 
 def make_model_defaults(settings: Sequence[str]) -> list[str]:
-    """Default settings for --model without a scenario: AdamW and one epoch per round, unless
-    `settings` conflict with that.
+    """The default settings for --model without a scenario.
+
+    They are AdamW and one epoch per round, unless `settings` conflict with that.
     """
     values = _read_values(settings)
     needs_sgd = values.get("fit.tau.rule") == "adaptive" or "fit.local.momentum" in values
@@ -198,8 +199,9 @@ def make_model_defaults(settings: Sequence[str]) -> list[str]:
 
 
 def load_site_job(site: Path, settings: Sequence[str], data: str) -> Scenario:
-    """The scenario of a job on a site: the defaults for a model, then the site's [fit], then
-    `settings`.
+    """The scenario of a job on a site.
+
+    The defaults for a model apply first, then the site's [fit], and then `settings`.
 
     `data`: the name under which the devices keep their data. By default it is the site's
     `fit.data.source`, or else the model's name. Last, `hand_tau_to_policy` may let the site's
@@ -266,7 +268,7 @@ def load_job_scenario(name_or_path: str, settings: Sequence[str]) -> Scenario:
 
 
 def _check_named_nodes(topology: Topology, num_clients: int) -> None:
-    """Raise InvalidConfig unless each named device is a client, and each edge is the home of one."""
+    """Raise InvalidConfig unless each named device is a client, and each edge is home to one."""
     from drlctl.runtime.errors import InvalidConfig
 
     if not topology.devices:

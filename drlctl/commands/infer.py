@@ -162,17 +162,11 @@ def command(
     with Client(address) as client:
         # `_print_frames` and `_summarise` end the command.
         if is_video(data) or Path(data).is_dir() or is_live is not None:
-            if rate is not None or output is not None:
-                raise typer.BadParameter(
-                    "--rate and --output are for a single input, not for a video or folder"
-                )
-            _print_frames(client, data, options, count, is_live)
+            _refuse_for_frames(rate, output)
+            _print_frames(client, data, options, count, is_live=is_live)
         if rate is not None:
-            _summarise(
-                client.repeat(Path(data), rate, count or DEFAULT_COUNT, **options),
-                count or DEFAULT_COUNT,
-                as_json,
-            )
+            count = count or DEFAULT_COUNT
+            _summarise(client.repeat(Path(data), rate, count, **options), count, as_json=as_json)
         try:
             response = client.infer(Path(data), **options)
         except RequestFailed as exc:
@@ -186,8 +180,16 @@ def command(
     raise typer.Exit(0 if response.outcome.status in ANSWERED else 1)
 
 
+def _refuse_for_frames(rate: float | None, output: Path | None) -> None:
+    """Raise a usage error if an option is given that does not apply to a video or a folder."""
+    if rate is not None or output is not None:
+        raise typer.BadParameter(
+            "--rate and --output are for a single input, not for a video or folder"
+        )
+
+
 def _print_frames(
-    client: Client, source: str, options: RequestOptions, count: int | None, is_live: bool | None
+    client: Client, source: str, options: RequestOptions, count: int | None, *, is_live: bool | None
 ) -> NoReturn:
     """Print a line for each frame until the end or Ctrl-C, and then the totals to stderr."""
     from drlctl.frontends.video import answer_frames
@@ -199,17 +201,16 @@ def _print_frames(
     num_late = 0
     with (
         contextlib.suppress(KeyboardInterrupt),
-        contextlib.closing(answer_frames(client, source, options, is_live)) as lines,
+        contextlib.closing(answer_frames(client, source, options, is_live=is_live)) as lines,
     ):
         for line in itertools.islice(lines, count):
             print_line(line)
-            totals[
-                "failed"
-                if line["status"] not in ANSWERED
-                else "computed"
-                if line["reused"] == "no"
-                else "reused"
-            ] += 1
+            if line["status"] not in ANSWERED:
+                totals["failed"] += 1
+            elif line["reused"] == "no":
+                totals["computed"] += 1
+            else:
+                totals["reused"] += 1
             num_late += line["status"] == "late"
     note(
         f"{totals.total()} frames: {totals['computed']} computed, {totals['reused']} reused,"
@@ -231,7 +232,7 @@ def _save(tensors: Mapping[str, np.ndarray], path: Path) -> None:
                 np.save(file, tensor, allow_pickle=False)
 
 
-def _summarise(outcomes: Iterable[Outcome], count: int, as_json: bool) -> NoReturn:
+def _summarise(outcomes: Iterable[Outcome], count: int, *, as_json: bool) -> NoReturn:
     """Wait for the outcomes or for Ctrl-C, and print their figures."""
     import numpy as np
 
@@ -287,51 +288,77 @@ def _format_values(tensor: np.ndarray) -> str:
 
 
 def _show(response: InferenceResponse) -> None:
-    from drlctl.client.inference import list_latency_steps
+    """Print a response: what the model predicts, how that was computed, and at what cost."""
+    _print_prediction(response)
+    _print_objects(response)
+    _print_tensors(response)
+    for left_out in response.notes:
+        print_text(f"note        {left_out}")
+
+    _print_origin(response)
+    _print_costs(response)
+    _print_latency_steps(response.outcome)
+
+
+def _print_prediction(response: InferenceResponse) -> None:
+    """Print the predicted class or labels, or why the request has failed."""
     from drlctl.runtime.messages import ANSWERED
 
     outcome = response.outcome
     if response.prediction is not None and response.confidence is not None:
         print_text(f"prediction  {response.prediction}  (confidence {response.confidence:.1%})")
-        if others := [
+        others = [
             f"{one.name} {one.probability:.1%}"
             for one in response.classes[1:]
             if one.probability >= SHOWN_FROM
-        ]:
+        ]
+        if others:
             print_text(f"others      {', '.join(others)}")
     elif outcome.status not in ANSWERED:
         print_text(f"failed      {outcome.status}: {outcome.message}")
     elif response.classes:
-        print_text(
-            "labels"
-            f"      {', '.join(f'{one.name} {one.probability:.1%}' for one in response.classes)}"
-        )
+        labels = [f"{one.name} {one.probability:.1%}" for one in response.classes]
+        print_text(f"labels      {', '.join(labels)}")
+
+
+def _print_objects(response: InferenceResponse) -> None:
+    """Print the first objects that a detector has found, and the number of the others."""
     for one in response.objects[:SHOWN_OBJECTS]:
         corners = " ".join(f"{corner:.0f}" for corner in one.corners)
         print_text(f"object      {one.name}  (confidence {one.probability:.1%})  at {corners}")
-    if len(response.objects) > SHOWN_OBJECTS:
-        print_text(
-            f"others      {len(response.objects) - SHOWN_OBJECTS} objects; --json has them all"
-        )
-    # A classifier's only output is left out, because its classes are printed above.
-    for name, tensor in (
-        response.tensors.items() if response.prediction is None or len(response.tensors) > 1 else ()
-    ):
-        print_text(
-            f"output      {name}: {tensor.dtype}{list(tensor.shape)}  {_format_values(tensor)}"
-        )
-    for left_out in response.notes:
-        print_text(f"note        {left_out}")
+
+    num_others = len(response.objects) - SHOWN_OBJECTS
+    if num_others > 0:
+        print_text(f"others      {num_others} objects; --json has them all")
+
+
+def _print_tensors(response: InferenceResponse) -> None:
+    """Print the output tensors, except a classifier's only output, whose classes are printed."""
+    if response.prediction is not None and len(response.tensors) <= 1:
+        return
+
+    for name, tensor in response.tensors.items():
+        values = _format_values(tensor)
+        print_text(f"output      {name}: {tensor.dtype}{list(tensor.shape)}  {values}")
+
+
+def _print_origin(response: InferenceResponse) -> None:
+    """Print what has produced the response, by which decision, and on which machines."""
+    outcome = response.outcome
     if response.produced_by:
-        print_text(
-            f"produced by {response.produced_by}  ({'exact' if response.exact else 'not exact'})"
-        )
+        exactness = "exact" if response.exact else "not exact"
+        print_text(f"produced by {response.produced_by}  ({exactness})")
     if outcome.reused != "no":
         print_text(f"reused      {outcome.reused} on the {outcome.reused_at}")
     if outcome.decision is not None:
         print_text(f"decision    {outcome.decision.label()}  (by the {outcome.decided_by})")
     if response.computed_on:
         print_text(f"ran on      {response.computed_on}")
+
+
+def _print_costs(response: InferenceResponse) -> None:
+    """Print the latency, the device's energy and the bytes that were sent."""
+    outcome = response.outcome
     remark = "  (late)" if outcome.status == "late" else ""
     print_text(
         f"latency     {outcome.latency_s * 1e3:.2f} ms of {outcome.deadline_s * 1e3:g} ms{remark}"
@@ -345,6 +372,12 @@ def _show(response: InferenceResponse) -> None:
         print_text(
             "note        tiers or links are EMULATED, so these times are not those of this host"
         )
+
+
+def _print_latency_steps(outcome: Outcome) -> None:
+    """Print the time of each step of the request, with a bar for its share."""
+    from drlctl.client.inference import list_latency_steps
+
     total_s = max(outcome.breakdown.total_s(), 1e-9)
     rows = tuple(
         (name, f"{seconds * 1e3:.3f}", "#" * round(BAR_CHARS * seconds / total_s))

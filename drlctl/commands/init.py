@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Literal
 
@@ -34,7 +35,10 @@ from drlctl.console.completion import complete_model
 from drlctl.console.output import ProgressLine, note, print_text
 
 if TYPE_CHECKING:
+    from drlctl.operate.services import Unit
+    from drlctl.runtime.inference.providers import BackendConfig
     from drlctl.runtime.messages import Tier
+    from drlctl.site.machine import NodeOptions
 
 NEEDED: dict[str, tuple[Tier, ...]] = {
     "device": ("edge",),
@@ -137,7 +141,10 @@ def command(
 
     require_posix()
     configure()
-    settings = [*(settings or ()), *list_goal_settings(slo, on_time, traffic, energy, degrade)]
+    settings = [
+        *(settings or ()),
+        *list_goal_settings(slo, on_time, traffic, energy, degrade=degrade),
+    ]
     servers = read_backend(backend, backend_token, backend_ca)
     allowed = read_policies(policies)
     folder = (site or get_lasting_site_dir()).absolute()
@@ -149,25 +156,12 @@ def command(
     def prepare() -> list[services.Unit]:
         """Write the site's folder, and fill `units` with the processes to run."""
         from drlctl.operate import founding
-        from drlctl.site.machine import NodeOptions, choose_machine_name
-        from drlctl.workflows.modelling.building import resolve_models
+        from drlctl.site.machine import choose_machine_name
 
         own_name = choose_machine_name(name)
-        change = founding.read_change(models or (), settings)
-        change = change._replace(models=resolve_models(change.models))
-        with ProgressLine() as progress:
-            release = founding.plan_release(folder, change, bundle, progress, note)
-        founding.prepare_site(folder, listen, http, address or ())
-        if release is not None:
-            release()
-        options = NodeOptions(
-            listen=node_listen,
-            http=node_http,
-            providers=tuple(provider) if provider else None,
-            backend=servers,
-            allowed_policies=allowed,
-            code_dir=str(Path.cwd()) if allowed else None,
-        )
+        _write_site(folder, models, settings, bundle, listen=listen, http=http, hosts=address)
+
+        options = _make_node_options(node_listen, node_http, provider, servers, allowed)
         units.append(services.make_controller_unit(folder))
         if not no_node and founding.prepare_node(folder, own_name, tier, options) is not None:
             units.append(node)
@@ -175,30 +169,92 @@ def command(
 
     # A node that has run before, and whose options stay the same, starts before `prepare`, because
     # requests wait for it.
-    is_node_unchanged = (
-        (node.folder / "files").is_dir()
-        and not (no_node or settings or listen or provider or backend or policies)
-        and node_listen is node_http is None
-    )
+    has_run_before = (node.folder / "files").is_dir()
+    has_new_options = any((no_node, settings, listen, provider, backend, policies))
+    has_new_address = node_listen is not None or node_http is not None
+    is_node_unchanged = has_run_before and not (has_new_options or has_new_address)
     try:
-        if service:
-            from drlctl.operate.systemd_units import install
-
-            install(prepare())
-            _print_ready(
-                folder, f"as {' and '.join(unit.file_name for unit in units)}", " --service"
-            )
-        else:
-            services.run_units(
-                prepare,
-                lambda: _print_ready(folder, "until Ctrl-C"),
-                node if is_node_unchanged else None,
-            )
-            note("stopped")
+        _start(folder, prepare, node if is_node_unchanged else None, as_service=service)
     except SystemFailure as exc:
         if not units:  # `prepare` failed before it made a unit, so the hint about ports is left out
             raise
         raise SystemFailure(f"{exc}\n{OTHER_PORTS}") from exc
+
+
+def _write_site(
+    folder: Path,
+    models: list[str] | None,
+    settings: Sequence[str],
+    bundle: Path | None,
+    *,
+    listen: str,
+    http: str,
+    hosts: list[str] | None,
+) -> None:
+    """Create or update the site's folder, and make a release if the arguments call for one.
+
+    Args:
+        folder: The site's folder.
+        models: The command's arguments, which are models and perhaps a scenario.
+        settings: The changes to the site configuration, as KEY=VALUE.
+        bundle: The trained policy to release.
+        listen: The controller's address for its nodes.
+        http: The HOST:PORT of the dashboard.
+        hosts: The names or addresses under which other machines reach this one.
+    """
+    from drlctl.operate import founding
+    from drlctl.workflows.modelling.building import resolve_models
+
+    change = founding.read_change(models or (), settings)
+    change = change._replace(models=resolve_models(change.models))
+    with ProgressLine() as progress:
+        release = founding.plan_release(folder, change, bundle, progress, note)
+
+    founding.prepare_site(folder, listen, http, hosts or ())
+    if release is not None:
+        release()
+
+
+def _make_node_options(
+    listen: str | None,
+    http: str | None,
+    providers: list[str] | None,
+    backend: BackendConfig | None,
+    allowed_policies: tuple[str, ...] | None,
+) -> NodeOptions:
+    """The options of this machine's node. It will import allowed code from the present folder."""
+    from drlctl.site.machine import NodeOptions
+
+    return NodeOptions(
+        listen=listen,
+        http=http,
+        providers=tuple(providers) if providers else None,
+        backend=backend,
+        allowed_policies=allowed_policies,
+        code_dir=str(Path.cwd()) if allowed_policies else None,
+    )
+
+
+def _start(
+    folder: Path, prepare: Callable[[], list[Unit]], first: Unit | None, *, as_service: bool
+) -> None:
+    """Install the units that `prepare` returns as systemd services, or run them until Ctrl-C.
+
+    In the foreground, the unit `first` starts before `prepare` is called.
+    """
+    from drlctl.operate.services import run_units
+
+    if not as_service:
+        run_units(prepare, lambda: _print_ready(folder, "until Ctrl-C"), first)
+        note("stopped")
+        return
+
+    from drlctl.operate.systemd_units import install
+
+    units = prepare()
+    install(units)
+    file_names = " and ".join(unit.file_name for unit in units)
+    _print_ready(folder, f"as {file_names}", " --service")
 
 
 def _print_ready(folder: Path, how: str, options: str = "") -> None:
@@ -224,10 +280,8 @@ def _print_ready(folder: Path, how: str, options: str = "") -> None:
     may_invite = is_alone and not describe_disk(folder, "")
     for tier in NEEDED[members.machines[0].tier] if may_invite else ():
         print_text()
-        print_text(
-            f"On the {tier}{', if you have one' if tier == 'cloud' else ''}, within {VALID_HOURS:g}"
-            " hours:"
-        )
+        condition = ", if you have one" if tier == "cloud" else ""
+        print_text(f"On the {tier}{condition}, within {VALID_HOURS:g} hours:")
         print_join_line(issue_token(folder, tier, VALID_HOURS * 3600)[0] + options)
     print_text()
     print_text(

@@ -29,7 +29,7 @@ from drlctl.runtime.host.imports import import_for_good
 
 if TYPE_CHECKING:
     from drlctl.site.first_boot import FirstBoot
-    from drlctl.site.machine import Machine
+    from drlctl.site.machine import Machine, NodeOptions
 
 
 def command(
@@ -126,18 +126,13 @@ def command(
     `--data ''` ends that.
     """
     import_for_good("drlctl.operate.joined_node")
-    from msgspec.structs import replace
-
     from drlctl.operate import services
     from drlctl.operate.joined_node import run_machine
     from drlctl.operate.systemd_units import install
     from drlctl.runtime.host.logs import configure
-    from drlctl.runtime.host.platforms import require_posix
-    from drlctl.runtime.messages import TIERS
     from drlctl.runtime.storage.files import get_machine_dir
-    from drlctl.site.first_boot import FirstBoot, save_first_boot
-    from drlctl.site.machine import NodeOptions, check_host, choose_machine_name
-    from drlctl.site.tokens import decode_token
+    from drlctl.site.first_boot import FirstBoot
+    from drlctl.site.machine import NodeOptions, check_host
 
     configure()
     servers = read_backend(backend, backend_token, backend_ca)
@@ -146,9 +141,8 @@ def command(
         check_host(host)
     if service and not image:
         services.check_systemd()
-    # The others are tokens of people, who may use any system.
-    if token and decode_token(token).tier in TIERS:
-        require_posix()
+    if token:
+        _check_platform(token)
     # None keeps a saved option. For data, networks and policies, a lone '' gives an empty
     # collection, which clears it.
     given = NodeOptions(
@@ -161,32 +155,64 @@ def command(
         train_on=train_on,
         allowed_policies=read_policies(policies),
     )
-    if allow_network:
-        given = replace(given, networks=tuple(filter(None, allow_network)))
-    if given.names_code:  # the node will import that code from the present folder
-        given = replace(given, code_dir=str(Path.cwd()))
+    given = _add_code_options(given, allow_network)
+    arguments = FirstBoot(token, name, controller, given)
+
     if image:
-        decode_token(token)  # only a check: it raises for a missing or invalid token
-        save_first_boot(
-            folder, FirstBoot(token, name and choose_machine_name(name), controller, given)
-        )
-        note(
-            "each copy joins when its service or `drlctl join` next starts; switch this machine"
-            " off, and copy its card"
-        )
+        _prepare_image(folder, arguments)
     else:
-        machine = _enrol(
-            folder,
-            FirstBoot(token, name, controller, given),
-            needs_node=service or given != NodeOptions(),
-        )
+        machine = _enrol(folder, arguments, needs_node=service or given != NodeOptions())
         if machine.is_person:
             return
         if not service:  # the usual case: run the node here, until it is stopped
             raise typer.Exit(run_machine(folder, machine, exit_with_parent=exit_with_parent))
+
     if service:
         install([services.make_node_unit(folder)], starts=not image)
         note("drlctl-node.service runs it at each boot")
+
+
+def _check_platform(token: str) -> None:
+    """Raise if the token is for a machine, and this system cannot run nodes.
+
+    The other tokens are those of people, who may use any system.
+    """
+    from drlctl.runtime.host.platforms import require_posix
+    from drlctl.runtime.messages import TIERS
+    from drlctl.site.tokens import decode_token
+
+    if decode_token(token).tier in TIERS:
+        require_posix()
+
+
+def _add_code_options(options: NodeOptions, networks: list[str] | None) -> NodeOptions:
+    """The options with the values of --allow-network, and the folder of any code that they name."""
+    from msgspec.structs import replace
+
+    if networks:
+        options = replace(options, networks=tuple(filter(None, networks)))
+    if options.names_code:  # the node will import that code from the present folder
+        options = replace(options, code_dir=str(Path.cwd()))
+    return options
+
+
+def _prepare_image(folder: Path, arguments: FirstBoot) -> None:
+    """Save the arguments, so that each copy of this machine's disk joins at its first start."""
+    from msgspec.structs import replace
+
+    from drlctl.site.first_boot import save_first_boot
+    from drlctl.site.machine import choose_machine_name
+    from drlctl.site.tokens import decode_token
+
+    decode_token(arguments.token)  # only a check: it raises for a missing or invalid token
+    if arguments.name:
+        arguments = replace(arguments, name=choose_machine_name(arguments.name))
+
+    save_first_boot(folder, arguments)
+    note(
+        "each copy joins when its service or `drlctl join` next starts; switch this machine"
+        " off, and copy its card"
+    )
 
 
 def read_policies(targets: list[str] | None) -> tuple[str, ...] | None:
@@ -201,43 +227,23 @@ def read_policies(targets: list[str] | None) -> tuple[str, ...] | None:
 def _enrol(folder: Path, given: FirstBoot, *, needs_node: bool) -> Machine:
     """Join if there is a token, save the new options, and print the machine's place in the site.
 
-    Without a token in `given`, the arguments that `drlctl join --image` has kept apply too. Given
-    options override kept ones.
-    `needs_node`: whether an argument makes sense only for a node, so that a person's token is an
-    error.
+    Args:
+        folder: The machine's folder.
+        given: The command's arguments. Without a token among them, those that `drlctl join --image`
+            has kept apply too. Given options override kept ones.
+        needs_node: Whether an argument makes sense only for a node, so that a person's token is an
+            error.
     """
     from msgspec.structs import replace
 
     from drlctl.operate.joined_node import configure_pages, make_node_config
-    from drlctl.runtime.errors import InvalidInput
     from drlctl.site.first_boot import FIRST_BOOT_NAME, FirstBoot, read_first_boot
-    from drlctl.site.machine import join, read_machine, save_machine
-    from drlctl.site.tokens import decode_token
+    from drlctl.site.machine import read_machine, save_machine
 
     kept = FirstBoot() if given.token else read_first_boot(folder)
-    token = given.token or kept.token
-    known: Machine | None
-    if token:
-        known = join(
-            folder,
-            decode_token(token),
-            given.name or kept.name,
-            given.controller or kept.controller,
-        )
-    else:
-        known = read_machine(folder)
-    if known is None:
-        raise InvalidInput(
-            f"{folder} has no machine.json, so this machine has not joined a site: give the token"
-            " that `drlctl token new` prints"
-        )
-    name = known.membership.name
-    # The controller numbers equal names.
-    if given.name not in ("", name, re.sub(r"-\d+$", "", name)):
-        raise InvalidInput(
-            f"{folder} has joined as {name}, but --name is {given.name}; on a copy of a card,"
-            " delete that folder and join with a new token"
-        )
+    known = _join_or_read(folder, given, kept)
+    _check_name(folder, given.name, known.membership.name)
+
     options = known.options.override(kept.options).override(given.options)
     machine = replace(
         known, options=options, controller_host=given.controller or known.controller_host
@@ -255,8 +261,45 @@ def _enrol(folder: Path, given: FirstBoot, *, needs_node: bool) -> Machine:
         f" controller is at {machine.controller_host}"
     )
     if pages is not None and machine.membership.tier == "device":
+        scheme = "https" if pages.keys else "http"
         note(
             "when it has loaded its models, it takes requests at"
-            f" http{'s' if pages.keys else ''}://{pages.address}/v2/models/NAME/infer"
+            f" {scheme}://{pages.address}/v2/models/NAME/infer"
         )
     return machine
+
+
+def _join_or_read(folder: Path, given: FirstBoot, kept: FirstBoot) -> Machine:
+    """Join with the given or the kept token. Without a token, read the machine that has joined.
+
+    Raises InvalidInput if there is neither a token nor such a machine.
+    """
+    from drlctl.runtime.errors import InvalidInput
+    from drlctl.site.machine import join, read_machine
+    from drlctl.site.tokens import decode_token
+
+    token = given.token or kept.token
+    if token:
+        name = given.name or kept.name
+        controller = given.controller or kept.controller
+        return join(folder, decode_token(token), name, controller)
+
+    machine = read_machine(folder)
+    if machine is None:
+        raise InvalidInput(
+            f"{folder} has no machine.json, so this machine has not joined a site: give the token"
+            " that `drlctl token new` prints"
+        )
+    return machine
+
+
+def _check_name(folder: Path, given: str, joined_as: str) -> None:
+    """Raise InvalidInput if --name differs from the name under which the machine has joined."""
+    from drlctl.runtime.errors import InvalidInput
+
+    without_number = re.sub(r"-\d+$", "", joined_as)  # the controller numbers equal names
+    if given not in ("", joined_as, without_number):
+        raise InvalidInput(
+            f"{folder} has joined as {joined_as}, but --name is {given}; on a copy of a card,"
+            " delete that folder and join with a new token"
+        )

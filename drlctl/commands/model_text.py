@@ -27,22 +27,22 @@ if TYPE_CHECKING:
 PLOT_ROWS, PLOT_COLUMNS = 10, 50
 
 
-def print_built(built: Built, wide: bool, *, with_exits: bool) -> None:
+def print_built(built: Built, *, wide: bool, with_exits: bool) -> None:
     """Print a model that was built.
 
     `with_exits`: also how the requests of each variant leave at its exits.
     """
     _print_heading(built)
-    _print_variants(built, wide)
+    _print_variants(built, wide=wide)
     for variant, figures in built.variants.items() if with_exits else ():
-        _print_exits(variant, figures, built.exit_ends, wide)
-    _print_lossy_choices(built, wide)
+        _print_exits(variant, figures, built.exit_ends, wide=wide)
+    _print_lossy_choices(built, wide=wide)
 
 
-def print_compressed(built: Built, wide: bool) -> None:
+def print_compressed(built: Built, *, wide: bool) -> None:
     """Print a model's variants, and the time of each stage."""
     _print_heading(built)
-    _print_variants(built, wide)
+    _print_variants(built, wide=wide)
     print_text()
     print_text("ms of each stage")
     stages = tuple(str(stage) for stage in range(built.exit_ends[-1]))
@@ -51,20 +51,20 @@ def print_compressed(built: Built, wide: bool) -> None:
         for name, variant in built.variants.items()
     )
     print_table(("variant", *stages), rows, wide=wide)
-    _print_lossy_choices(built, wide)
+    _print_lossy_choices(built, wide=wide)
 
 
-def print_added(built: Built, wide: bool) -> None:
+def print_added(built: Built, *, wide: bool) -> None:
     """Print a network that was added, and the next command."""
     _print_heading(built)
-    _print_site_config(built, wide)
-    _print_variants(built, wide)
+    _print_inputs_and_settings(built, wide=wide)
+    _print_variants(built, wide=wide)
     print_text()
     print_text(
         "difference: the largest deviation of any output value from the original model, at any"
         " partition point"
     )
-    _print_lossy_choices(built, wide)
+    _print_lossy_choices(built, wide=wide)
     _print_remarks(built)
     print_text(
         f"to deploy it: drlctl init {built.name}, or drlctl release {built.name} if you have a site"
@@ -75,7 +75,7 @@ def print_added(built: Built, wide: bool) -> None:
         print_text(f"next: drlctl up --model {built.name}; training a policy needs the extra train")
 
 
-def _print_site_config(built: Built, wide: bool) -> None:
+def _print_inputs_and_settings(built: Built, *, wide: bool) -> None:
     """Print the inputs and outputs of a user's network, and its settings."""
     for side, types in (("input ", built.inputs), ("output", built.outputs)):
         for own in types:
@@ -100,8 +100,8 @@ def _print_remarks(built: Built) -> None:
         print_text(f"warning: {warning}")
 
 
-def _print_lossy_choices(built: Built, wide: bool) -> None:
-    """Print the agreement and the latency of each lossy technique, and the settings that allow it."""
+def _print_lossy_choices(built: Built, *, wide: bool) -> None:
+    """Print each lossy technique's agreement and latency, and the settings that allow it."""
     if not built.lossy_choices:
         return
     full = built.variants[built.full_variant]
@@ -179,9 +179,8 @@ def _print_lossy_choices(built: Built, wide: bool) -> None:
             " lossy.agreement=0.99"
         )
 
-    example = max(
-        shown.values(), key=lambda each: (bool(each.saved_time), each.agreement)
-    ).techniques[0]
+    best = max(shown.values(), key=lambda each: (bool(each.saved_time), each.agreement))
+    example = best.techniques[0]
     print_text(f"To allow a technique at any time:  --set 'lossy.always=[\"{example}\"]'")
     print_text()
 
@@ -193,12 +192,8 @@ def _plot_agreement(points: dict[str, tuple[float, float]]) -> None:
     right.
     """
     longest_ms = max(time_ms for time_ms, _ in points.values())
-    step = (
-        max(
-            1, math.ceil(100 * (1 - min(agreement for _, agreement in points.values())) / PLOT_ROWS)
-        )
-        / 100
-    )
+    lowest_agreement = min(agreement for _, agreement in points.values())
+    step = max(1, math.ceil(100 * (1 - lowest_agreement) / PLOT_ROWS)) / 100
     for row in range(PLOT_ROWS + 1):
         names = [
             name
@@ -224,7 +219,7 @@ def _print_heading(built: Built) -> None:
     print_text()
 
 
-def _print_variants(built: Built, wide: bool) -> None:
+def _print_variants(built: Built, *, wide: bool) -> None:
     """Print a table of the variants."""
     rows = tuple(_format_variant_row(variant, report) for variant, report in built.variants.items())
     loaded = all(report.loaded_bytes is not None for report in built.variants.values())
@@ -256,7 +251,7 @@ def _format_variant_row(variant: str, report: VariantReport) -> tuple[str, ...]:
 
 
 def _print_exits(
-    variant: str, report: VariantReport, exit_ends: tuple[int, ...], wide: bool
+    variant: str, report: VariantReport, exit_ends: tuple[int, ...], *, wide: bool
 ) -> None:
     print_text()
     print_text(f"variant {variant}")
@@ -265,8 +260,8 @@ def _print_exits(
     shares = [f"{share:.1%}" for share in sure.shares] if sure else ["100.0%"]
     cells = zip(exit_ends, report.accuracy, [*thresholds, "-"], shares, strict=True)
     rows = tuple(
-        (str(exit), str(end), f"{right:.1%}", below, share)
-        for exit, (end, right, below, share) in enumerate(cells)
+        (str(exit), str(end), f"{accuracy:.1%}", below, share)
+        for exit, (end, accuracy, below, share) in enumerate(cells)
     )
     header = ("exit", "after stage", "test accuracy", "entropy threshold", "share of requests")
     print_table(header, rows, wide=wide)
@@ -277,17 +272,13 @@ def _print_exits(
         )
 
 
-def print_entry(entry: Entry, wide: bool) -> None:
+def print_entry(entry: Entry, *, wide: bool) -> None:
     """Print a model with its stages, exits and variants."""
     spec = entry.spec
-    print_text(
-        f"model     {entry.name}"
-        f"  ({spec.factory or spec.graph if spec is not None else 'added as a folder'})"
-    )
-    print_text(
-        "request"
-        f"   {', '.join(f'{name} {_describe(one)}' for name, one in _get_inputs(entry).items())}"
-    )
+    source = "added as a folder" if spec is None else spec.factory or spec.graph
+    inputs = [f"{name} {_describe(one)}" for name, one in _get_inputs(entry).items()]
+    print_text(f"model     {entry.name}  ({source})")
+    print_text(f"request   {', '.join(inputs)}")
     if spec is not None:
         print_text(f"training  {_describe_training(spec)}")
     if entry.manifest is None:
@@ -304,11 +295,11 @@ def print_entry(entry: Entry, wide: bool) -> None:
         f" {', '.join(str(end) for end in entry.manifest.exit_ends)}"
     )
     built = report(Path(entry.directory or ""))
-    _print_site_config(built, wide)
+    _print_inputs_and_settings(built, wide=wide)
     _print_remarks(built)
     for name, variant in entry.manifest.variants.items():
-        _show_variant(name, variant, built.variants[name].accuracy, entry.manifest, wide)
-    _print_lossy_choices(built, wide)
+        _show_variant(name, variant, built.variants[name].accuracy, entry.manifest, wide=wide)
+    _print_lossy_choices(built, wide=wide)
 
 
 def _describe_training(spec: ModelSpec) -> str:
@@ -321,7 +312,7 @@ def _describe_training(spec: ModelSpec) -> str:
 
 
 def _show_variant(
-    name: str, variant: VariantInfo, accuracy: tuple[float, ...], manifest: Manifest, wide: bool
+    name: str, variant: VariantInfo, accuracy: tuple[float, ...], manifest: Manifest, *, wide: bool
 ) -> None:
     print_text()
     print_text(f"variant {name}: {variant.size_bytes / 1e3:,.0f} kB")
@@ -392,14 +383,14 @@ def _format_cut_row(cut: Cut) -> tuple[str, ...]:
     )
 
 
-def print_list(entries: list[Entry], wide: bool) -> None:
+def print_list(entries: list[Entry], *, wide: bool) -> None:
     """Print a table of models."""
     header = ("model", "version", "input", "trained on", "variants", "factory")
     print_table(header, map(_format_model_row, entries), wide=wide, prose="variants")
 
 
-def print_split(split: Split, wide: bool, *, every: bool) -> None:
-    """Print the chosen cuts of a network, or all possible ones."""
+def print_split(split: Split, *, wide: bool, every: bool) -> None:
+    """Print the chosen partition points of a network, or all possible ones."""
     chosen = [cut for cut in split.cuts if cut.stages is not None]
     shown = split.cuts if every else chosen
     exits = ", ".join(f"exit {exit} after {end}" for exit, end in enumerate(split.exit_ends))

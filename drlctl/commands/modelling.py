@@ -77,9 +77,8 @@ VariantsOption = Annotated[
 
 def _make_setting(text: str, *names: str, **limits: float) -> Any:
     """An option whose default comes from the model's configuration, or is assumed."""
-    return typer.Option(
-        *names, help=f"{text} [default: as published or assumed].", show_default=False, **limits
-    )  # type: ignore[arg-type]
+    help_text = f"{text} [default: as published or assumed]."
+    return typer.Option(*names, help=help_text, show_default=False, **limits)  # type: ignore[arg-type]
 
 
 def add_command(
@@ -282,7 +281,7 @@ def add_command(
     if as_json:
         print_json(built)
     else:
-        model_text.print_added(built, wide)
+        model_text.print_added(built, wide=wide)
 
 
 def build_command(
@@ -391,7 +390,7 @@ def build_command(
     if as_json:
         print_json(built)
     else:
-        model_text.print_built(built, wide, with_exits=exits > 0)
+        model_text.print_built(built, wide=wide, with_exits=exits > 0)
 
 
 def compress_command(
@@ -434,7 +433,7 @@ def compress_command(
     if as_json:
         print_json({"before": before, "after": after})
     else:
-        model_text.print_compressed(after, wide)
+        model_text.print_compressed(after, wide=wide)
 
 
 def _parse_numbers(option: str, text: str) -> tuple[float, ...] | None:

@@ -28,7 +28,7 @@ def list_command(wide: WideOption = False, as_json: JsonOption = False) -> None:
     if as_json:
         print_json(entries)
     else:
-        model_text.print_list(entries, wide)
+        model_text.print_list(entries, wide=wide)
 
 
 @app.command("remove")
@@ -70,7 +70,7 @@ def show_command(
     if as_json:
         print_json(entry)
     else:
-        model_text.print_entry(entry, wide)
+        model_text.print_entry(entry, wide=wide)
 
 
 @app.command("split")
@@ -123,4 +123,4 @@ def split_command(
     if as_json:
         print_json(split)
     else:
-        model_text.print_split(split, wide, every=every)
+        model_text.print_split(split, wide=wide, every=every)

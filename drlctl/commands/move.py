@@ -21,8 +21,8 @@ def command(
 ) -> None:
     """Move an edge's devices to another edge.
 
-    The devices switch to TARGET, while SOURCE finishes their
-    requests. The exit code is 1 if a device stays. To undo a move, move back.
+    The devices switch to TARGET, while SOURCE finishes their requests. The exit code is 1 if a
+    device stays. To undo a move, move back.
 
     Run it on the controller's host. The move is a release, so it survives restarts.
     """

@@ -344,7 +344,7 @@ def split_names(text: str) -> tuple[str, ...]:
 
 
 def list_goal_settings(
-    slo: str, on_time: str, traffic: str, energy: str, degrade: bool | None
+    slo: str, on_time: str, traffic: str, energy: str, *, degrade: bool | None
 ) -> list[str]:
     """The values of --set for which these options stand.
 

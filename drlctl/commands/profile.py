@@ -140,7 +140,7 @@ def _profile_this_host(
         f"device energy of these requests (modelled): {residuals.modelled_joules:.2f} J live,"
         f" {residuals.simulated_joules:.2f} J in the simulator"
     )
-    _print_variants(profile, wide)
+    _print_variants(profile, wide=wide)
     if attacked is not None:
         print_table(
             ("cut", "correlation", "NMSE", "SSIM", "attack", "s"), attacked.format_rows(), wide=wide
@@ -171,11 +171,11 @@ def _profile_site(
     if as_json:
         print_json({"profile": profile, "folder": str(folder)})
         return
-    _print_variants(profile, wide)
+    _print_variants(profile, wide=wide)
     print_text("`drlctl evaluate --site` tells how far the simulator is off")
 
 
-def _print_variants(profile: Profile, wide: bool) -> None:
+def _print_variants(profile: Profile, *, wide: bool) -> None:
     """Print each variant's time on each tier that can run all of it."""
     from drlctl.experiments.results.metrics import UNLABELLED
     from drlctl.runtime.models.registry import is_unlabelled
@@ -225,12 +225,12 @@ def _profile_from_table(
     if as_json:
         print_json(profile)
         return
-    _print_variants(profile, wide)
+    _print_variants(profile, wide=wide)
     print_text(f"next: drlctl train SCENARIO --profile {path} --out runs/{profile.model}")
 
 
 def _attack(model: str) -> Attacked:
-    """Attack every cut of a model. Raises MissingExtra."""
+    """Attack every partition point of a model. Raises MissingExtra."""
     from drlctl.operate.privacy import attack_model
     from drlctl.runtime.models.build import ensure_model
 

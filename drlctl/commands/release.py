@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from pathlib import Path
-from typing import Annotated
+from typing import TYPE_CHECKING, Annotated
 
 import typer
 
@@ -21,6 +21,9 @@ from drlctl.commands.options import (
 from drlctl.commands.rollout_text import WaitOption, follow_order, print_releases
 from drlctl.console.completion import complete_bundle, complete_model, complete_policy
 from drlctl.console.output import note
+
+if TYPE_CHECKING:
+    from drlctl.operate.founding import Change
 
 
 def command(
@@ -94,53 +97,38 @@ def command(
 
     Without a change, it lists the releases. `drlctl rollback` restores the previous one.
     """
-    from drlctl.agents.heuristics.tuned import TUNED_NAMES
     from drlctl.agents.learned.bundle import load_bundle
     from drlctl.operate.founding import read_change
-    from drlctl.operate.publishing import assign_policy_spec, publish
+    from drlctl.operate.publishing import publish
     from drlctl.policy.model_policy import ModelPolicy
-    from drlctl.runtime.artifacts.manifest import MANIFEST_NAME
-    from drlctl.runtime.models.build import ensure_trained_model
     from drlctl.site.folder import find_site_dir
     from drlctl.site.releases import read_site_key
     from drlctl.site.site_config import read_site_config, rename_old_keys
     from drlctl.workflows.modelling.building import resolve_models
 
-    settings = [*(settings or ()), *list_goal_settings(slo, on_time, traffic, energy, degrade)]
+    settings = [
+        *(settings or ()),
+        *list_goal_settings(slo, on_time, traffic, energy, degrade=degrade),
+    ]
     change = read_change(models or (), settings)
     has_change = models or bundle or policy or remove or settings
     if describe and (has_change or as_json):
         raise typer.BadParameter(
             "it prints TOML and changes nothing, so give it alone", param_hint="--describe"
         )
-    if remove and canary and (change.models or bundle or policy):
-        raise typer.BadParameter(
-            "a removal has no canary; release the rest first, or give --no-canary",
-            param_hint="--remove",
-        )
-    if bundle and policy:
-        raise typer.BadParameter(
-            "a model has one policy; give either --bundle or --policy", param_hint="--policy"
-        )
+    _check_change(change, bundle, policy, removes_with_canary=bool(remove) and canary)
+
     site = site or find_site_dir()
     read_site_key(site)
     if describe:
         typer.echo(rename_old_keys(read_site_config(site)), nl=False)
         return
     if not has_change:
-        print_releases(site, as_json)
+        print_releases(site, as_json=as_json)
         return
-    folders = [
-        Path(name) if (Path(name) / MANIFEST_NAME).is_file() else ensure_trained_model(name)
-        for name in resolve_models(change.models)
-    ]
+    folders = [_find_model_folder(name) for name in resolve_models(change.models)]
     policies = [ModelPolicy(load_bundle(bundle))] if bundle is not None else []
-    policy_specs = assign_policy_spec(policy, site, folders)
-    if policy in TUNED_NAMES:
-        from drlctl.workflows.training.measured_site import tune_heuristic
-
-        note(f"tuning {policy} in a simulation of the site")
-        policy_specs = {model: tune_heuristic(policy, site, model) for model in policy_specs}
+    policy_specs = _make_policy_specs(policy, site, folders)
     release, order = publish(
         site,
         folders,
@@ -153,4 +141,47 @@ def command(
         tell=note,
     )
     note(f"release {release.number}: {release.label}")
-    follow_order(site, order, wait, as_json)
+    follow_order(site, order, wait=wait, as_json=as_json)
+
+
+def _check_change(
+    change: Change, bundle: Path | None, policy: str, *, removes_with_canary: bool
+) -> None:
+    """Raise a usage error for changes that cannot be in one release."""
+    if removes_with_canary and (change.models or bundle or policy):
+        raise typer.BadParameter(
+            "a removal has no canary; release the rest first, or give --no-canary",
+            param_hint="--remove",
+        )
+    if bundle and policy:
+        raise typer.BadParameter(
+            "a model has one policy; give either --bundle or --policy", param_hint="--policy"
+        )
+
+
+def _find_model_folder(name: str) -> Path:
+    """The folder of a model that is given by its folder or by its name. It is built if needed."""
+    from drlctl.runtime.artifacts.manifest import MANIFEST_NAME
+    from drlctl.runtime.models.build import ensure_trained_model
+
+    if (Path(name) / MANIFEST_NAME).is_file():
+        return Path(name)
+    return ensure_trained_model(name)
+
+
+def _make_policy_specs(policy: str, site: Path, folders: list[Path]) -> dict[str, str]:
+    """The policy that --policy gives each model, by the model's name.
+
+    A heuristic that needs tuning is tuned for each model, in a simulation of the site.
+    """
+    from drlctl.agents.heuristics.tuned import TUNED_NAMES
+    from drlctl.operate.publishing import assign_policy_spec
+
+    policy_specs = assign_policy_spec(policy, site, folders)
+    if policy not in TUNED_NAMES:
+        return policy_specs
+
+    from drlctl.workflows.training.measured_site import tune_heuristic
+
+    note(f"tuning {policy} in a simulation of the site")
+    return {model: tune_heuristic(policy, site, model) for model in policy_specs}

@@ -50,4 +50,4 @@ def command(
         f"back to release {release.number}: {release.label}",
         *list_changes(before, release.site_config).values(),
     )
-    follow_order(site, order, wait, as_json)
+    follow_order(site, order, wait=wait, as_json=as_json)

@@ -10,6 +10,7 @@ import typer
 from drlctl.console.output import note, print_json, print_table, print_text
 
 if TYPE_CHECKING:
+    from drlctl.operate.releasing import RolloutEnd
     from drlctl.site.releases import Order
 
 WaitOption = Annotated[
@@ -17,7 +18,7 @@ WaitOption = Annotated[
 ]
 
 
-def follow_order(site: Path, order: Order, wait: bool, as_json: bool) -> None:
+def follow_order(site: Path, order: Order, *, wait: bool, as_json: bool) -> None:
     """Print the progress and the end of a rollout. Exits with code 1 if the release is withdrawn.
 
     `order`: the instruction to bring a release into use, which the command has left for the
@@ -28,7 +29,7 @@ def follow_order(site: Path, order: Order, wait: bool, as_json: bool) -> None:
     from drlctl.site.local_nodes import format_controller_address
     from drlctl.site.members import has_members, read_members
 
-    # They know changes that the site has lost since its backup.
+    # Machines that are ahead know of changes that the site has lost since its backup.
     if has_members(site) and read_members(site).ahead:
         note(
             "machines that are ahead of this restored controller get the release only after"
@@ -41,34 +42,44 @@ def follow_order(site: Path, order: Order, wait: bool, as_json: bool) -> None:
         return
     end = follow(site, order, note)
     adopt_versions_in_use(site)
-    view = end.rollout
     if as_json:
         print_json(end)
-    elif end.result == "withdrawn":
-        print_text(end.reason)
-        print_text(f"release {view.present} stays in use")
     else:
-        if end.reason:
-            print_text(end.reason)
-        behind = view.behind
-        late = f"; yet to catch up: {', '.join(node.name for node in behind)}" if behind else ""
-        late += f" and {view.num_more_behind} more" if view.num_more_behind else ""
-        num_running = view.num_nodes - len(behind) - view.num_more_behind
-        print_text(
-            f"release {end.release} runs on {num_running} of {view.num_nodes} connected nodes{late}"
-        )
-        if end.num_gone:
-            print_text(
-                f"{end.num_gone} more had been connected, and did not come back; `drlctl status`"
-                " names them"
-            )
+        _print_end(end)
+
     if has_members(site):
         note(*fetch_slo_warnings(format_controller_address(site), str(site / "keys")))
     if end.result == "withdrawn":
         raise typer.Exit(1)
 
 
-def print_releases(site: Path, as_json: bool) -> None:
+def _print_end(end: RolloutEnd) -> None:
+    """Print why the release was withdrawn, or on how many nodes it runs."""
+    view = end.rollout
+    if end.result == "withdrawn":
+        print_text(end.reason)
+        print_text(f"release {view.present} stays in use")
+        return
+
+    if end.reason:
+        print_text(end.reason)
+
+    num_running = view.num_nodes - len(view.behind) - view.num_more_behind
+    line = f"release {end.release} runs on {num_running} of {view.num_nodes} connected nodes"
+    if view.behind:
+        line += f"; yet to catch up: {', '.join(node.name for node in view.behind)}"
+    if view.num_more_behind:
+        line += f" and {view.num_more_behind} more"
+    print_text(line)
+
+    if end.num_gone:
+        print_text(
+            f"{end.num_gone} more had been connected, and did not come back; `drlctl status`"
+            " names them"
+        )
+
+
+def print_releases(site: Path, *, as_json: bool) -> None:
     """Print the releases that a site keeps, the newest first."""
     from drlctl.site.releases import ReleaseFolder
 

@@ -1,6 +1,4 @@
-"""Measuring a site, which is the first step of `drlctl train`, `evaluate` and `profile` with
---site.
-"""
+"""Measuring a site: the first step of `drlctl train`, `evaluate` and `profile` with --site."""
 
 from __future__ import annotations
 

@@ -57,7 +57,7 @@ def command(
     with Context(keys) as context, closing(Questions(context, addresses)) as questions:
         if watch:
             with suppress(KeyboardInterrupt):
-                _watch(questions.ask, as_json)
+                _watch(questions.ask, as_json=as_json)
             return
         status = questions.ask()
     if as_json:
@@ -67,7 +67,7 @@ def command(
     raise typer.Exit(1 if status.problems else 0)
 
 
-def _watch(ask: Callable[[], SystemStatus], as_json: bool) -> NoReturn:
+def _watch(ask: Callable[[], SystemStatus], *, as_json: bool) -> NoReturn:
     """Print a status every `PERIOD_S`, on a terminal in place of the last one."""
     from drlctl.operate.status import subtract_status
     from drlctl.operate.status_screen import print_status

@@ -136,11 +136,7 @@ def revoke_command(
         invitation = members.revoke(
             get_token_id(decode_token(token).key.public) if "." in token else token
         )
-    note(
-        f"token {invitation.id} is revoked"
-        + (
-            f"; these have joined with it: {', '.join(invitation.used_by)}"
-            if invitation.used_by
-            else ""
-        )
-    )
+    message = f"token {invitation.id} is revoked"
+    if invitation.used_by:
+        message += f"; these have joined with it: {', '.join(invitation.used_by)}"
+    note(message)

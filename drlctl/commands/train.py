@@ -29,6 +29,7 @@ from drlctl.commands.site_scenario import measure_site
 from drlctl.console.output import ProgressLine, note, print_json, print_text
 
 if TYPE_CHECKING:
+    from drlctl.workflows.training.measured_site import MeasuredSite
     from drlctl.workflows.training.policy_training import Trained, Training
 
 
@@ -119,56 +120,37 @@ def command(
     """
     from drlctl.agents.training.configs import build_config
     from drlctl.envs.scenario import load_scenario
-    from drlctl.runtime.host.extras import require
 
-    if site and (profile or resume):
-        raise typer.BadParameter(
-            "it uses the latest requests; leave out --profile and --resume", param_hint="--site"
-        )
-    if release and not (
-        site and all(setting.startswith("training.") for setting in settings or ())
-    ):
-        raise typer.BadParameter(
-            "it needs --site, and --set may change only `training.`; see `drlctl release --set`",
-            param_hint="--release",
-        )
-    measured_site = measure_site(scenario, model, settings) if site else None
-    chosen = (
-        measured_site.pair.scenario
-        if measured_site
-        else load_scenario(scenario or "congested", settings=settings)
-    )
-    fine_tune = site if fine_tune is None else fine_tune
+    _check_options(profile, settings, site=site, resume=resume, release=release)
+    if site:
+        measured_site = measure_site(scenario, model, settings)
+        chosen = measured_site.pair.scenario
+    else:
+        measured_site = None
+        chosen = load_scenario(scenario or "congested", settings=settings)
+
+    if fine_tune is None:
+        fine_tune = site
     config = build_config(algo, chosen.training.settings, fine_tune=fine_tune)
-    require(
-        "train",
-        *(extra for extra, wanted in {"tensorboard": tensorboard, "ray": ray}.items() if wanted),
-    )
-    # These imports follow `require`, which explains a missing package.
+    _require_extras(tensorboard=tensorboard, ray=ray)
+
+    # These imports follow `_require_extras`, which explains a missing package.
     from drlctl.envs.simulation.supported import describe_training_gaps
     from drlctl.policy.pretrained import pack_pretrained_bundle
     from drlctl.workflows.profiles.profiling import ensure_pair
     from drlctl.workflows.profiles.recorded_scenario import keep_scenario
     from drlctl.workflows.site_tau import train_tau
     from drlctl.workflows.training.policy_training import Training, train_seeds
-    from drlctl.workflows.training.site_offer import may_offer
 
     folder = _choose_folder(out, resume=resume, overwrite=overwrite)
     decisions = None  # the policy's candidates; None: the usual action set
     if measured_site is None:
         chosen, chosen_profile = ensure_pair(chosen, model, profile)
-        # A table has no network to serve, and may lack the tier of a default baseline.
-        simulation = (
-            "evaluate --simulated --policy"
-            f" queue-price-tuned{f' --profile {profile}' if profile else ''}"
-        )
-        next_command = (
-            f"{simulation if chosen_profile.table else 'up'}"
-            f" {scenario or 'congested'}{as_options(settings)}"
-        )
+        is_table = bool(chosen_profile.table)
+        next_command = _suggest_command(scenario, settings, profile, is_table=is_table)
     else:
         chosen, chosen_profile = keep_scenario(measured_site.pair, folder)
-        # On a site, the candidates are those of the pretrained agent that the site's limits allow.
+        # On a site, the candidates are those of the pretrained policy that its limits allow.
         decisions = tuple(
             measured_site.keep_allowed(pack_pretrained_bundle(measured_site.reference, chosen))
         )
@@ -193,12 +175,78 @@ def command(
         results = train_seeds(training, range(seed, seed + seeds), folder, ray, progress)
         if measured_site is not None:
             train_tau(measured_site, training, results, folder, progress)
+    _conclude(training, results, measured_site, next_command, release=release, as_json=as_json)
+
+
+def _check_options(
+    profile: Path | None, settings: list[str] | None, *, site: bool, resume: bool, release: bool
+) -> None:
+    """Raise a usage error for options that do not go together."""
+    if site and (profile or resume):
+        raise typer.BadParameter(
+            "it uses the latest requests; leave out --profile and --resume", param_hint="--site"
+        )
+
+    sets_only_training = all(setting.startswith("training.") for setting in settings or ())
+    if release and not (site and sets_only_training):
+        raise typer.BadParameter(
+            "it needs --site, and --set may change only `training.`; see `drlctl release --set`",
+            param_hint="--release",
+        )
+
+
+def _require_extras(*, tensorboard: bool, ray: str) -> None:
+    """Raise MissingExtra unless the packages for a training with these options are installed."""
+    from drlctl.runtime.host.extras import require
+
+    extras = ["train"]
+    if tensorboard:
+        extras.append("tensorboard")
+    if ray:
+        extras.append("ray")
+    require(*extras)
+
+
+def _suggest_command(
+    scenario: str, settings: list[str] | None, profile: Path | None, *, is_table: bool
+) -> str:
+    """The command that tries the new policy in its scenario, without `drlctl` and --bundle.
+
+    `is_table` says whether the profile was made from a table of measurements.
+    """
+    scenario_and_settings = f"{scenario or 'congested'}{as_options(settings)}"
+    if not is_table:
+        return f"up {scenario_and_settings}"
+
+    # A table has no network to serve, and may lack the tier of a default baseline.
+    simulation = "evaluate --simulated --policy queue-price-tuned"
+    if profile:
+        simulation += f" --profile {profile}"
+    return f"{simulation} {scenario_and_settings}"
+
+
+def _conclude(
+    training: Training,
+    results: list[Trained],
+    site: MeasuredSite | None,
+    next_command: str,
+    *,
+    release: bool,
+    as_json: bool,
+) -> None:
+    """Print the results, and release the best policy or name it in the next command.
+
+    On a site, that policy is offered only if it beats the one in use.
+    """
+    from drlctl.workflows.training.site_offer import may_offer
+
     best = min(results, key=lambda trained: trained.scores["learned"])
     if not as_json:
-        _print_results(best, results, fine_tune=fine_tune)
-    is_offered = measured_site is None or may_offer(measured_site, Path(best.bundle))
-    if measured_site is not None and release and is_offered:
-        _release(measured_site.folder, best, as_json=as_json)
+        _print_results(best, results, fine_tune=training.fine_tune)
+
+    is_offered = site is None or may_offer(site, Path(best.bundle))
+    if site is not None and release and is_offered:
+        _release(site.folder, best, as_json=as_json)
     elif as_json:
         _print_json(training, results, best if is_offered else None)
     elif is_offered:
@@ -211,9 +259,7 @@ def command(
 
 
 def _release(site: Path, trained: Trained, *, as_json: bool) -> None:
-    """Release the trained bundle to the site and follow its rollout, as `drlctl release --bundle`
-    does.
-    """
+    """Release the bundle to the site and follow its rollout, as `drlctl release --bundle` does."""
     from drlctl.agents.learned.bundle import load_bundle
     from drlctl.operate.publishing import publish
     from drlctl.policy.model_policy import ModelPolicy

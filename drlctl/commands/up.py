@@ -117,7 +117,7 @@ def command(
     require_posix()
     configure()
     trained = load_bundle(bundle) if bundle is not None else None
-    goals = list_goal_settings(slo, on_time, traffic, energy, degrade)
+    goals = list_goal_settings(slo, on_time, traffic, energy, degrade=degrade)
     chosen = choose_scenario(scenario, [*(settings or ()), *goals], model or [], trained)
     chosen = override_settings(chosen, goals)  # the SLO is not stretched for a slow model
     policies = []
@@ -165,8 +165,9 @@ def command(
 
 
 def _print_ready(scenario: Scenario, nodes: RunningNodes, folder: Path, logs: Path) -> None:
-    """Print the dashboard's address and a request on a terminal, or else one JSON line with these
-    and the addresses.
+    """Print the dashboard's address and an example request.
+
+    Without a terminal, print one JSON line with these and the addresses of the nodes.
     """
     from drlctl.workflows.serving import write_example_request
 

@@ -8,8 +8,9 @@ from __future__ import annotations
 from pathlib import Path
 
 SCENARIO_DIR = Path(__file__).parents[1] / "envs" / "scenarios"
-"""The folder of the shipped scenarios. drlctl.envs.scenario has it too, but imports too slowly for
-shell completion.
+"""The folder of the shipped scenarios.
+
+drlctl.envs.scenario has it too, but importing that module is too slow for shell completion.
 """
 BUNDLE_PATTERNS = ("runs/*/manifest.json", "runs/*/*/manifest.json", "runs/*/*/*/manifest.json")
 

@@ -82,14 +82,8 @@ def report(exc: BaseException) -> int:
 
     message = make_printable_block(str(exc))
     if isinstance(exc, DrlctlError):
-        hint = next(
-            (
-                f"\nfix: {text}"
-                for kind, text in _HINTS
-                if isinstance(exc, kind) and text not in str(exc)
-            ),
-            "",
-        )
+        hints = (text for kind, text in _HINTS if isinstance(exc, kind) and text not in str(exc))
+        hint = next((f"\nfix: {text}" for text in hints), "")
         has_fix = (
             UPGRADE in message
             or isinstance(exc, RoundFailed)

@@ -23,16 +23,16 @@ if TYPE_CHECKING:
     from rich.progress import Progress
 
 PLAIN_PARTS = 4
+"""Without a terminal, a line of progress is printed for each of this many parts of the work."""
 PLAIN_PERIOD_S = 30.0
-"""Without a terminal a line is printed for each of PLAIN_PARTS parts of the work, and otherwise
-after this time.
-"""
+"""Without a terminal, a line of progress is also printed when this time has passed."""
 REFRESH_PERIOD_S = 0.2
 
 
 def print_json(value: object) -> None:
-    """Print an indented JSON value on stdout: structs, dicts, lists and numbers; floats that are
-    not finite become null.
+    """Print structs, dicts, lists and numbers as indented JSON on stdout.
+
+    Floats that are not finite become null.
     """
     lines = encode_json(value).decode().split("\n")
     sys.stdout.write("\n".join(map(make_printable, lines)))
@@ -78,8 +78,9 @@ def note(*lines: str) -> None:
 
 
 class ProgressLine:
-    """A `Progress` callback for a `with` block: a bar on stderr with the time left, or a few plain
-    lines without a terminal.
+    """A `Progress` callback for a `with` block.
+
+    It draws a bar with the time left on stderr. Without a terminal, it prints a few plain lines.
     """
 
     def __init__(self) -> None:
@@ -119,8 +120,9 @@ class ProgressLine:
 
 
 def _make_bar() -> Progress:
-    """A bar that is drawn only when there is progress: a thread that draws would disturb the
-    latencies that this process measures.
+    """A bar that is drawn only when there is progress.
+
+    A thread that draws would disturb the latencies that this process measures.
     """
     from rich.console import Console
     from rich.progress import (

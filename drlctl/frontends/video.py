@@ -1,4 +1,4 @@
-"""The responses to the frames of a video file, a stream or a camera, and to the images of a folder."""
+"""The responses to the frames of a video file, stream or camera, and to a folder's images."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from drlctl.runtime.media.video import follow_frames
 
 
 def answer_frames(
-    client: Client, source: str, options: RequestOptions, is_live: bool | None = None
+    client: Client, source: str, options: RequestOptions, *, is_live: bool | None = None
 ) -> Generator[dict[str, object]]:
     """Send the frames one after another, through the frame filter, and yield plain values for each.
 

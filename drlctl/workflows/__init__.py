@@ -1,3 +1,1 @@
-"""The work of each command, as functions: build and profile models, run training jobs, evaluate
-policies.
-"""
+"""The work of each command, as functions: for models, training jobs and policies."""

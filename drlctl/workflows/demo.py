@@ -184,7 +184,9 @@ def run_demo(
         folder = create_run(root, scenario, seeds=seeds, learned=LEARNED, name=name)
         save_profile(profile, folder.profile)
         with steps.step("train", "train PPO from random weights in the simulator"):
-            scenario, bundle = _train(scenario, profile, seed, folder, pool, steps.report)
+            scenario, bundle = _train(
+                scenario, profile, seed, folder, pool=pool, progress=steps.report
+            )
             folder.save_scenario(scenario)
         pool.shutdown(wait=False)  # the worker exits during the next step
 
@@ -207,7 +209,7 @@ def run_demo(
         "live",
         f"deploy it and {baseline} on live nodes: calm, a load spike, a shrinking link, an outage",
     ):
-        live = _run_live(scenario, profile, bundle, baseline, folder, steps.report)
+        live = _run_live(scenario, profile, bundle, baseline, folder=folder, progress=steps.report)
 
     with steps.step("report", "write the report"):
         write_report(folder)
@@ -247,6 +249,7 @@ def _train(
     profile: Profile,
     seed: int,
     folder: RunFolder,
+    *,
     pool: Executor,
     progress: Progress,
 ) -> tuple[Scenario, Path]:
@@ -264,12 +267,12 @@ def _train(
         )
         progress("training", share)
 
+    timesteps = scenario.training.timesteps or min(choose_training_steps(scenario), MAX_TIMESTEPS)
     trained = train(
         scenario,
         profile,
         seed=seed,
-        timesteps=scenario.training.timesteps
-        or min(choose_training_steps(scenario), MAX_TIMESTEPS),
+        timesteps=timesteps,
         out_dir=folder.training,
         progress=print_point,
         num_evaluations=NUM_EVALUATIONS,
@@ -289,23 +292,21 @@ def _run_live(
     profile: Profile,
     bundle: Path,
     baseline: str,
+    *,
     folder: RunFolder,
     progress: Progress,
 ) -> Summary:
-    """Run the released bundle and a baseline through the stress episode, on a live site and then in
-    the simulator.
+    """Run the bundle and a baseline through the stress episode, live and then simulated.
+
+    The live run is on a site that has released the bundle.
     """
     usual_bytes_per_s = compute_median_rate(scenario.topology.uplink, profile.uplink, "uplink")
     run = create_run(
         folder.path, scenario, seeds=[FIRST_SEED], learned=LEARNED, name=folder.live.name
     )
     scenario = write_stress_episode(scenario, usual_bytes_per_s, FIRST_SEED, run.path)
-    scenario = replace(
-        scenario,
-        evaluation=replace(
-            scenario.evaluation, max_repeats=min(MAX_REPEATS, scenario.evaluation.max_repeats)
-        ),
-    )
+    max_repeats = min(MAX_REPEATS, scenario.evaluation.max_repeats)
+    scenario = replace(scenario, evaluation=replace(scenario.evaluation, max_repeats=max_repeats))
     run.save_scenario(scenario)
     with open_live_matchup(scenario, profile, [baseline], bundle) as matchup:
         return compare(matchup, run, progress)

@@ -94,8 +94,9 @@ def _check_packages(extra: str) -> Check:
 
 
 def _check_inference() -> Check:
-    """Check ONNX Runtime by importing it, because several packages contain it, each with other
-    execution providers.
+    """Check ONNX Runtime by importing it.
+
+    Several packages contain it, each with other execution providers.
     """
     try:
         import onnxruntime as ort

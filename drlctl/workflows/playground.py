@@ -1,7 +1,7 @@
-"""The dashboard's controls under `drlctl up`: a load generator, the bandwidth of the uplink, and
-the policy.
+"""The dashboard's controls under `drlctl up`: load generator, uplink bandwidth and policy.
 
-    browser --POST /controls?NAME=VALUE--> first device --secret loopback URL--> Playground, in the process of `drlctl up`
+    browser --POST /controls?NAME=VALUE--> first device
+            --secret loopback URL--> Playground, in the process of `drlctl up`
 
 The device checks token and origin, forwards the query, and applies the bandwidth in the response
 (drlctl/frontends/http/frontend.py).
@@ -21,6 +21,7 @@ from typing import Annotated
 from urllib.parse import parse_qsl
 
 import msgspec
+import numpy as np
 from msgspec.structs import asdict, replace
 
 from drlctl.agents.heuristics import HEURISTICS
@@ -33,7 +34,7 @@ from drlctl.http_server.server import HttpServer
 from drlctl.operate.publishing import publish
 from drlctl.policy.model_policy import PRETRAINED, ModelPolicy
 from drlctl.runtime.artifacts.examples import load_sample
-from drlctl.runtime.artifacts.manifest import load_manifest
+from drlctl.runtime.artifacts.manifest import Manifest, load_manifest
 from drlctl.runtime.config.factories import identify_code
 from drlctl.runtime.errors import DrlctlError, InvalidInput, describe_unknown_name
 from drlctl.runtime.models.build import ensure_model
@@ -133,11 +134,13 @@ class Playground:
                     await self._send_until_change(client, requests)
 
     async def _send_until_change(self, client: AsyncClient, requests: asyncio.TaskGroup) -> None:
-        """Send the model's examples in an open loop: at a Poisson rate, or with the scenario's
-        arrivals.
+        """Send the model's examples in an open loop, until the rate changes or the load ends.
+
+        They arrive at the Poisson rate of the controls, or else as in the scenario.
         """
         workload = self._scenario.workload
-        if rate_per_s := self.controls.rate_per_s:
+        rate_per_s = self.controls.rate_per_s
+        if rate_per_s:
             workload = replace(
                 workload, rate_per_s=rate_per_s, burst_rate_per_s=rate_per_s, arrivals=""
             )
@@ -152,31 +155,37 @@ class Playground:
         has_labels = self._scenario.trains_its_model and examples.has_labels
         for seed in itertools.count():
             drawn = draw_requests(workload, seed, len(examples.labels))
-            for due_s, index in zip(
-                time.perf_counter() + drawn.arrival_s, drawn.example, strict=True
-            ):
-                while (
-                    is_wanted := self._is_running and self.controls.rate_per_s == rate_per_s
-                ) and time.perf_counter() < due_s:
-                    await asyncio.sleep(min(due_s - time.perf_counter(), LOOK_S))
-                if not is_wanted:
+            due_at_s = time.perf_counter() + drawn.arrival_s
+            for at_s, index in zip(due_at_s, drawn.example, strict=True):
+                if not await self._wait_until(at_s, rate_per_s):
                     return
-                inputs = examples.get_sent_inputs(index)
-                label = ""
-                if has_labels:
-                    label = (
-                        manifest.classes[examples.labels[index]]
-                        if manifest.classes
-                        else str(examples.labels[index])
-                    )
-                requests.create_task(
-                    self._send(
-                        client,
-                        inputs[0] if manifest.images else name_inputs(inputs, manifest),
-                        label,
-                    )
-                )
+
+                data = _choose_data(examples.get_sent_inputs(index), manifest)
+                label = _name_class(examples.labels[index], manifest) if has_labels else ""
+                requests.create_task(self._send(client, data, label))
+
+    async def _wait_until(self, due_at_s: float, rate_per_s: int | None) -> bool:
+        """Wait until a request is due. False if the load ends or gets another rate before then."""
+        while self._is_running and self.controls.rate_per_s == rate_per_s:
+            if time.perf_counter() >= due_at_s:
+                return True
+            await asyncio.sleep(min(due_at_s - time.perf_counter(), LOOK_S))
+        return False
 
     async def _send(self, client: AsyncClient, data: Data, label: str) -> None:
         with suppress(DrlctlError):  # the device counts failures, and the dashboard shows them
             await client.infer(data, model=self._scenario.model, label=label)
+
+
+def _choose_data(inputs: list[np.ndarray], manifest: Manifest) -> Data:
+    """What a client sends for an example: its image, or else its inputs by name."""
+    if manifest.images:
+        return inputs[0]
+    return name_inputs(inputs, manifest)
+
+
+def _name_class(number: int, manifest: Manifest) -> str:
+    """The name of a class, or its number if the model's classes have no names."""
+    if manifest.classes:
+        return manifest.classes[number]
+    return str(number)

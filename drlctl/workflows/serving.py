@@ -81,9 +81,7 @@ def name_inputs(inputs: list[np.ndarray], manifest: Manifest) -> dict[str, np.nd
 
 
 def write_example_request(model: str, url: str, site: Path) -> str:
-    """Write an input for the model into the site's folder, and return the curl command that sends
-    it.
-    """
+    """Write an example input into the site's folder, and return the curl command that sends it."""
     directory = ensure_model(model)
     manifest = load_manifest(directory)
     if manifest.images:

@@ -1,5 +1,4 @@
-"""Train and evaluate the part of a site's policy that decides tau, the local steps per round of a
-training job.
+"""Train and evaluate the part of a site's policy that decides tau, a job's local steps per round.
 
 A site mostly serves without a job. So its network for requests learns without one, and the network
 for tau is added afterwards. A policy's bundle decides tau if its cost model has a `job`.
@@ -59,16 +58,10 @@ def train_tau(
     from drlctl.agents.training.train import train  # imports torch
 
     tau_bundle = site.policy.bundle
-    if (
-        profiled := _find_scenario(
-            site,
-            ProfiledScenario(training.scenario, training.profile),
-            site.job,
-            progress,
-            may_measure=True,
-        )
-    ) is not None:
-        scenario, profile = keep_scenario(profiled, out / TAU_NAME)
+    without_job = ProfiledScenario(training.scenario, training.profile)
+    pair = _find_scenario(site, without_job, site.job, progress, may_measure=True)
+    if pair is not None:
+        scenario, profile = keep_scenario(pair, out / TAU_NAME)
         tau_bundle = train(
             scenario,
             profile,
@@ -93,39 +86,32 @@ def train_tau(
 def compare_taus(
     plan: SiteComparison, num_episodes: int, run: RunFolder, ray: str, progress: Progress
 ) -> RunFolder | None:
-    """Simulate the policy with its own taus, and with those of each tuned rule, in a subfolder of
-    the run.
+    """Simulate the policy with its own taus, and with those of each tuned rule.
+
+    The results go into a subfolder of the run.
 
     None if it decides no tau.
     """
     bundle = load_bundle(plan.bundle)
     job = bundle.manifest.cost_model.job
     site = plan.site
-    if (
-        job is None
-        or (
-            profiled := _find_scenario(
-                site, site.pair, replace(site.job, taus=job.taus), progress, may_measure=False
-            )
-        )
-        is None
-    ):
+    if job is None:
+        return None
+    config = replace(site.job, taus=job.taus)
+    pair = _find_scenario(site, site.pair, config, progress, may_measure=False)
+    if pair is None:
         return None
 
     # Evaluate a copy of the bundle that has the weights of the cost of the job's scenario.
-    save_bundle(
-        bundle.replace_cost_model(
-            replace(bundle.manifest.cost_model, objective=profiled.scenario.objective)
-        ),
-        site.scratch / TAU_NAME,
-    )
+    cost_model = replace(bundle.manifest.cost_model, objective=pair.scenario.objective)
+    save_bundle(bundle.replace_cost_model(cost_model), site.scratch / TAU_NAME)
     rivals = [
         f"{LEARNED}, {rule}"
         for rule in TUNED_TAUS
-        if rule != "adaptive tau" or can_adapt_tau(profiled.scenario.fit)
+        if rule != "adaptive tau" or can_adapt_tau(pair.scenario.fit)
     ]
     folder, _ = evaluate_simulated(
-        *profiled,
+        *pair,
         bundles=[site.scratch / TAU_NAME],
         names=[*rivals, LEARNED],
         reference=rivals[0],
@@ -135,13 +121,13 @@ def compare_taus(
         ray=ray,
         progress=progress,
     )
-    keep_scenario(profiled, folder.path)
+    keep_scenario(pair, folder.path)
     return folder
 
 
 def _find_scenario(
     site: MeasuredSite,
-    profiled: ProfiledScenario,
+    pair: ProfiledScenario,
     config: JobConfig,
     progress: Progress,
     *,
@@ -152,7 +138,7 @@ def _find_scenario(
     The result is None if there is no job that can be simulated.
     """
     try:
-        return build_job_scenario(site.folder, profiled, config, progress, may_measure=may_measure)
+        return build_job_scenario(site.folder, pair, config, progress, may_measure=may_measure)
     except InvalidInput as exc:
         note(f"tau is left out: {exc}")
         return None

@@ -1,5 +1,6 @@
-"""Run a function on many independent inputs, the parts: one after the other, in processes of this
-host, or as tasks of a Ray cluster.
+"""Run a function on many independent inputs, the parts.
+
+They run one after the other, in processes of this host, or as tasks of a Ray cluster.
 
 `drlctl train` makes a part of each training seed, and `drlctl evaluate --ray` of each group of
 episodes. Both call `spread`.
@@ -141,12 +142,8 @@ def _run(
             running[workers.start(index, parts[index])] = index
 
         done, _ = wait(running, timeout=POLL_S, return_when=FIRST_COMPLETED)
-        while not workers.news.empty():
-            index, step, share, files = workers.news.get()
-            if folder := parts[index].folder:
-                _write_files(folder, files)
+        for index in _pass_news_on(workers.news, parts, show):
             losses[index] = 0
-            show(index, step, share)
 
         for future in done:
             index = running.pop(future)
@@ -154,13 +151,35 @@ def _run(
                 yield index, workers.result(future)
             except PeerLost as exc:
                 losses[index] += 1
-                if losses[index] > MAX_LOSSES:
-                    raise SystemFailure(
-                        f"{parts[index].name} lost {losses[index]} workers without progress, the"
-                        f" last one with: {exc}"
-                    ) from exc
+                _check_losses(parts[index], losses[index], exc)
                 show(index, "its worker was lost, so it goes on elsewhere", 0.0)
                 waiting.appendleft(index)
+
+
+def _check_losses(part: Part, num_losses: int, last: PeerLost) -> None:
+    """Raise SystemFailure if a part has lost more than MAX_LOSSES workers without progress."""
+    if num_losses > MAX_LOSSES:
+        raise SystemFailure(
+            f"{part.name} lost {num_losses} workers without progress, the last one with: {last}"
+        ) from last
+
+
+def _pass_news_on(
+    news: Any, parts: Sequence[Part], show: Callable[[int, str, float], None]
+) -> set[int]:
+    """Show the progress that waits in the queue `news`, and copy its files to this host.
+
+    Returns the indices of the parts that have made progress.
+    """
+    advanced = set()
+    while not news.empty():
+        index, step, share, files = news.get()
+        folder = parts[index].folder
+        if folder is not None:
+            _write_files(folder, files)
+        show(index, step, share)
+        advanced.add(index)
+    return advanced
 
 
 def _write_files(folder: Path, files: Files) -> None:
@@ -262,8 +281,9 @@ def _work_there(
 
 
 def _read_changed_files(folder: Path, seen: dict[str, tuple[int, int]]) -> Files:
-    """The files below the folder that are not in `seen`, which maps names to times and sizes and is
-    updated.
+    """The files below the folder that are not in `seen`, or have changed.
+
+    `seen` maps names to times and sizes, and is updated.
     """
     changed = {}
     for path in sorted(path for path in folder.rglob("*") if path.is_file()):

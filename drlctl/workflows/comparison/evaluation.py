@@ -1,6 +1,4 @@
-"""`drlctl evaluate` as a function: run every policy live, and write records and summary into a run
-folder.
-"""
+"""`drlctl evaluate` as a function: run every policy live, and write the results to a run folder."""
 
 from __future__ import annotations
 
@@ -43,6 +41,7 @@ def plan_live(
     model: str,
     path: Path | None,
     names: list[str],
+    *,
     seeds: Sequence[int],
     num_requests: int | None,
 ) -> tuple[ProfiledScenario, list[str]]:
@@ -115,8 +114,9 @@ def evaluate_live(
 
 
 def describe_duration(scenario: Scenario, num_policies: int) -> str:
-    """How long the live episodes take, each until the deadline of its last request, and how to get
-    tighter intervals.
+    """A sentence on how long the live episodes take, and how to get tighter intervals.
+
+    Each episode lasts until the deadline of its last request.
     """
     evaluation = scenario.evaluation
     episode_s = (

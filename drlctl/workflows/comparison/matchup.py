@@ -1,5 +1,6 @@
-"""Set up a live comparison of policies as a `Matchup`: the policies, and the functions that start
-the nodes and the simulator.
+"""Set up a live comparison of policies as a `Matchup`.
+
+A Matchup has the policies, and the functions that start the nodes and the simulator.
 
 `drlctl evaluate` and `drlctl demo` call `open_live_matchup`, and pass its result to `compare`,
 which runs the episodes. The other public functions make the parts of a comparison. simulation.py
@@ -140,20 +141,16 @@ def open_live_matchup(
 def _find_best_heuristic(
     scenario: Scenario, profile: Profile, heuristics: Mapping[str, Policy], fallback: Policy
 ) -> str | None:
-    """The heuristic that costs least in simulated episodes, so that the choice does not depend on
-    the results of the evaluation.
+    """The heuristic that costs least in simulated episodes.
+
+    The choice thus does not depend on the results of the evaluation.
 
     None unless the compiled simulator can run all of them.
     """
     if choose_simulator(scenario, heuristics.values()) != "compiled":
         return None
-    results = simulate(
-        scenario,
-        profile,
-        {name: [policy] for name, policy in heuristics.items()},
-        CHOICE_SEEDS,
-        fallback,
-    ).results
+    policies = {name: [policy] for name, policy in heuristics.items()}
+    results = simulate(scenario, profile, policies, CHOICE_SEEDS, fallback).results
     return min(results, key=lambda name: results[name].get_known("cost").mean(), default=None)
 
 
@@ -163,9 +160,8 @@ def find_heuristics(names: Sequence[str], scenario: Scenario, others: Sequence[s
     `others`: further valid names, such as `learned`, which the result leaves out. Raises
     InvalidInput for an unknown name.
     """
-    return strip_tau_rules(
-        names, scenario, [*HEURISTICS, *import_policies(names), *TUNED, *others]
-    ) - {*others}
+    known = [*HEURISTICS, *import_policies(names), *TUNED, *others]
+    return strip_tau_rules(names, scenario, known) - {*others}
 
 
 def make_policies(
@@ -175,9 +171,7 @@ def make_policies(
     all_decisions: CostModel,
     action_set: CostModel,
 ) -> dict[str, Policy]:
-    """Heuristics by name, without those that the scenario's limit for what may leave the device
-    forbids.
-    """
+    """Heuristics by name, without those that the scenario's privacy limit forbids."""
     factories = {**HEURISTICS, **import_policies(names)}
     policies: dict[str, Policy] = {}
     for name in sorted(names):
@@ -201,8 +195,9 @@ def make_policies(
 def _give_best_server(
     name: str, scenario: Scenario, profile: Profile, all_decisions: CostModel
 ) -> Policy:
-    """A heuristic of ONE_SERVER with the edge or the cloud, whichever costs less in other episodes
-    than those of the evaluation.
+    """A heuristic of ONE_SERVER with the edge or the cloud, whichever costs less.
+
+    The costs come from other episodes than those of the evaluation.
     """
     with_edge = ONE_SERVER[name](all_decisions, "edge")
     if not profile.has_cloud or not any(
@@ -235,8 +230,9 @@ def _skips_edge(decision: Decision, cost_model: CostModel) -> bool:
 
 
 def choose_candidates(all_decisions: CostModel, bundles: Sequence[Bundle]) -> CostModel:
-    """The candidate decisions of the heuristics: those of the bundles, if all have the same, or
-    else the scenario's action set.
+    """The candidate decisions of the heuristics.
+
+    They are those of the bundles if all have the same, and otherwise the scenario's action set.
     """
     trained = {bundle.manifest.cost_model.decisions for bundle in bundles}
     if others := set[Decision]().union(*trained) - set(all_decisions.decisions):
@@ -253,8 +249,9 @@ def choose_candidates(all_decisions: CostModel, bundles: Sequence[Bundle]) -> Co
 def make_record_sources(
     scenario: Scenario, profile: Profile, all_decisions: CostModel, directory: Path | None = None
 ) -> RecordSources:
-    """The sources of two fields in records: latency predicted by the cost model of all decisions,
-    and replays in the simulator.
+    """The sources of a record's predicted latency and of its replay in the simulator.
+
+    The cost model of all decisions predicts the latency.
     """
     directory = directory or ensure_model(scenario.model)
     return RecordSources(

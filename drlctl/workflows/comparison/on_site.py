@@ -1,7 +1,8 @@
-"""`drlctl evaluate --site` as functions: compare a site's policy with the heuristics, in the
-simulator and on the site's machines.
+"""`drlctl evaluate --site` as functions: compare a site's policy with the heuristics.
 
-The command first fits the site's scenario, a scenario and a profile, to its recorded requests
+The comparison runs in the simulator, and on the site's machines.
+
+The command first fits a scenario and a profile to the site's recorded requests
 (training/measured_site.py). Then:
 
 1. `plan_comparison` chooses the policies, and fits the bundle to the site.
@@ -63,9 +64,7 @@ class SiteComparison(NamedTuple):
 
     site: MeasuredSite
     bundle: Path
-    """Folder of the bundle, after `MeasuredSite.fit_bundle` has fitted it to the site's limits and
-    speeds.
-    """
+    """The folder of the bundle, fitted to the site's limits and speeds by `fit_bundle`."""
     names: list[str]
     """All policies, for the simulator."""
     live_names: list[str]
@@ -99,8 +98,9 @@ def count_requests(site: MeasuredSite) -> int:
 def plan_comparison(
     site: MeasuredSite, bundle: Path | None, names: Sequence[str], reference: str | None
 ) -> SiteComparison:
-    """Plan to compare the released policy, or a bundle, with the single-tier policies, and with
-    `names` or else all fast heuristics.
+    """Plan a comparison of the released policy, or of a bundle.
+
+    It meets the single-tier policies, and `names` or else all fast heuristics.
 
     Raises InvalidInput for a policy that is unknown or needs a cloud, and InvalidBundle.
     """
@@ -134,16 +134,13 @@ def plan_comparison(
     fitted = site.fit_bundle(site.policy.bundle if bundle is None else load_bundle(bundle))
     save_bundle(fitted, site.scratch / "bundle")
     if "queue-price-tuned" in all_names:
-        site = site._replace(
-            pair=ProfiledScenario(
-                add_queue_factors(scenario, profile, fitted.manifest.cost_model.decisions), profile
-            )
-        )
+        tuned = add_queue_factors(scenario, profile, fitted.manifest.cost_model.decisions)
+        site = site._replace(pair=ProfiledScenario(tuned, profile))
     return SiteComparison(site, site.scratch / "bundle", all_names, live_names, reference)
 
 
 def _find_policy_spec(policy_spec: str, names: Sequence[str]) -> str:
-    """The name or file on this host of the rule, class or agent that a release calls `policy_spec`.
+    """The name or file on this host of the policy that a release calls `policy_spec`.
 
     A release has only the name and the hash of a file. So the file must be among `names`, or in the
     current folder.
@@ -165,6 +162,7 @@ def _find_policy_spec(policy_spec: str, names: Sequence[str]) -> str:
 def simulate_site(
     plan: SiteComparison,
     num_episodes: int,
+    *,
     root: Path,
     name: str | None,
     ray: str,
@@ -195,17 +193,20 @@ def simulate_site(
 def evaluate_site(
     plan: SiteComparison,
     num_episodes: int,
+    *,
     root: Path,
     name: str | None,
     ray: str,
     progress: Progress,
     num_requests: int | None,
 ) -> tuple[RunFolder, Summary]:
-    """Compare the policies on the site's machines, after `simulate_site` has done so in the
-    subfolder scenario/ of the new run.
+    """Compare the policies in the simulator, and then on the site's machines.
 
-    `num_requests`: of each device in a live episode; None: those of about LIVE_EPISODE_S. Raises
-    what `compare` raises.
+    The results of `simulate_site` go into the subfolder profiled/ of the new run. `num_requests` is
+    the number of each device's requests in a live episode; None gives those of about
+    LIVE_EPISODE_S.
+
+    Raises what `compare` raises.
     """
     site = plan.site
     live = _make_live_scenario(site, num_requests)
@@ -228,10 +229,10 @@ def evaluate_site(
     _, simulated = simulate_site(
         plan,
         num_episodes,
-        folder.path,
-        folder.profiled.name,
-        ray,
-        scale_progress(progress, 0.0, 0.5),
+        root=folder.path,
+        name=folder.profiled.name,
+        ray=ray,
+        progress=scale_progress(progress, 0.0, 0.5),
     )
     # A summary has the cheapest policy first.
     best = next(
@@ -290,8 +291,9 @@ def evaluate_site(
 
 
 def _make_live_scenario(site: MeasuredSite, num_requests: int | None) -> ProfiledScenario:
-    """The scenario of live episodes, which are shorter, and have the model's examples in place of
-    the applications' inputs.
+    """The scenario of live episodes.
+
+    They are shorter, and have the model's examples in place of the applications' inputs.
     """
     scenario = site.pair.scenario
     if scenario.workload.arrivals:

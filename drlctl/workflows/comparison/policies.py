@@ -61,8 +61,9 @@ FOR_SLOW_MODELS = ("queue-price-tuned", "device-only", "edge-only")
 
 
 def get_default_simulated_names(scenario: Scenario) -> tuple[str, ...]:
-    """The policies that are simulated by default: all that are fast, or beside a training job those
-    of a live comparison.
+    """The policies that are simulated by default.
+
+    These are all fast ones, or beside a training job those of a live comparison.
     """
     if scenario.job is not None:
         return BESIDE_A_JOB
@@ -72,8 +73,9 @@ def get_default_simulated_names(scenario: Scenario) -> tuple[str, ...]:
 def choose_reference(
     taking_part: Sequence[str], chosen: str | None, preferred: Sequence[str]
 ) -> str:
-    """The policy with which the others are compared: `chosen`, else the first of `preferred` that
-    takes part, else the first of all.
+    """The policy with which the others are compared.
+
+    It is `chosen`, or else the first of `preferred` that takes part, or else the first of all.
 
     Raises InvalidInput if `chosen` does not take part.
     """
@@ -87,8 +89,10 @@ def choose_reference(
 def make_tau_rules(
     names: Sequence[str], scenario: Scenario, profile: Profile
 ) -> dict[str, TauControl]:
-    """Name -> rule for tau: the fixed ones, and those in the policies' `names` that need tuning,
-    whose constants it prints.
+    """The rules for tau, by name.
+
+    They are the fixed rules, and those in the policies' `names` that need tuning. The tuned
+    constants are printed.
     """
     rules = _make_fixed_taus(scenario)
     wanted = {name.partition(", ")[2] for name in names}
@@ -132,8 +136,7 @@ def read_bundled_model(path: Path | None) -> str:
 
 
 def copy_learning_curve(bundle: Path, folder: RunFolder) -> None:
-    """If the bundle is still in the folder of its training, copy its curve into a run, for the
-    report.
+    """If the bundle is still in its training's folder, copy its curve into a run for the report.
 
     Raises OSError.
     """

@@ -1,5 +1,4 @@
-"""`drlctl evaluate --simulated` as a function: heuristics and bundles on hundreds of simulated
-episodes.
+"""`drlctl evaluate --simulated` as a function: heuristics and bundles on hundreds of episodes.
 
 `evaluate_simulated` describes the whole comparison as one `SimulatedPart`, which has names and
 bundles in place of policies, so that another process can run it. For a Ray cluster, the episodes
@@ -65,7 +64,7 @@ from drlctl.workflows.comparison.policies import (
 from drlctl.workflows.spread import Part, spread
 
 REFERENCES = ("queue-price-tuned", "greedy", BESIDE_A_JOB[0])
-"""The best rules, with which the others are compared."""
+"""The best heuristics, with which the others are compared."""
 EPISODES_PER_PART = 50
 """Number of episodes that a worker of a Ray cluster simulates together."""
 
@@ -101,8 +100,9 @@ def evaluate_simulated(
     nodes: Sequence[str] = (),
     progress: Progress,
 ) -> tuple[RunFolder, Summary]:
-    """Compare the policies `names` (default: `get_default_simulated_names`), `own` ones and the
-    bundles, in a new run folder.
+    """Compare the policies `names`, the `own` ones and the bundles, in a new run folder.
+
+    By default, `names` are those of `get_default_simulated_names`.
 
     Bundles that differ only in their training seed are one policy. `reference`: the policy with
     which the others are compared; by default the first of REFERENCES that takes part. `ray`:
@@ -185,9 +185,7 @@ def _list_training_seeds(whole: SimulatedPart) -> dict[str, Sequence[int]]:
 def _make_released_policy(
     bundle: Bundle | None, profile: Profile, scenario: Scenario
 ) -> BundlePolicy:
-    """The bundle, or else the pretrained policy, as it decides after a release with the scenario's
-    goals.
-    """
+    """The bundle, or else the pretrained policy, as released with the scenario's goals."""
     action_set = build_action_set_costs(scenario, profile)
     bundle = bundle or make_pretrained_policy(action_set).bundle
     return BundlePolicy(
@@ -255,8 +253,9 @@ def _split_episodes(whole: SimulatedPart) -> list[SimulatedPart]:
 
 
 def check_bundles(whole: SimulatedPart) -> None:
-    """Raise InvalidBundle for a bundle that cannot decide here, and report one that was trained for
-    another scenario.
+    """Raise InvalidBundle for a bundle that cannot decide here.
+
+    A bundle that was trained for another scenario is only reported.
     """
     decisions = build_cost_model(whole.profile, whole.scenario)
     for path, bundle in whole.bundles.items():
@@ -274,8 +273,10 @@ def _find_heuristics(part: SimulatedPart) -> set[str]:
 
 
 def _name_bundles(part: SimulatedPart) -> dict[str, tuple[str, list[Bundle]]]:
-    """Name in the results -> (the name as the user gave it, such as `learned, tau 5`; the bundle of
-    each training seed).
+    """The policies that the bundles make, by their names in the results.
+
+    Each has the name that the user gave, such as `learned, tau 5`, and the bundle of each training
+    seed.
 
     The two names differ if there are several groups of bundles. A group's first path then replaces
     `learned` in the results.
@@ -299,12 +300,9 @@ def make_part_policies(
         name: make_trainings(name, targets, decisions, action_set)
         for name, targets in part.own.items()
     }
-    made |= {
-        name: [policy]
-        for name, policy in make_policies(
-            _find_heuristics(part), scenario, part.profile, decisions, action_set
-        ).items()
-    }
+    names = _find_heuristics(part)
+    heuristics = make_policies(names, scenario, part.profile, decisions, action_set)
+    made |= {name: [policy] for name, policy in heuristics.items()}
     if CLAIRVOYANT in part.names:
         made[CLAIRVOYANT] = [Clairvoyant(scenario, part.profile, action_set.decisions, part.seeds)]
 

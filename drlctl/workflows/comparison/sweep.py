@@ -1,6 +1,4 @@
-"""`drlctl evaluate --sweep` as a function: a simulated comparison for each value of one key of the
-scenario.
-"""
+"""`drlctl evaluate --sweep` as a function: a simulated comparison for each value of one key."""
 
 from __future__ import annotations
 

@@ -5,8 +5,8 @@ The command calls `attend_job`.
 If the job trains another model than the served one, only its last weights are kept. Otherwise each
 better version is released:
 
-round ends --> weights of the server --> better, and no class harmed? --> build --> release --> run
-folder
+    round ends --> weights of the server --> better, and no class harmed?
+               --> build --> release --> run folder
 """
 
 from __future__ import annotations
@@ -38,9 +38,7 @@ from drlctl.workflows.jobs.site_job import SiteJob
 MODEL_NAME = "model"
 """Name of the run's subfolder with the last version that was released."""
 PAUSE_S = 5.0
-"""Pause after each look at the job's weights, so that fast rounds do not keep a core busy with
-builds.
-"""
+"""Pause after each look at the weights, so that fast rounds do not keep a core busy building."""
 
 
 @contextlib.contextmanager
@@ -92,8 +90,9 @@ def _keep_last_weights(job: LiveJob, run: RunFolder) -> Iterator[None]:
 
 
 class VersionReleaser:
-    """A thread releases each version of the job's model that is better than the served one, while
-    the `with` block runs.
+    """Releases each version of the job's model that is better than the served one.
+
+    A thread does that while the `with` block runs.
 
     The run's folder has the weights and the model of the last release. A release has no canary,
     which would take longer than many rounds.

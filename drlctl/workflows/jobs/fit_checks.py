@@ -25,8 +25,8 @@ def resolve_job(job: FitJob) -> tuple[FitJob, tuple[np.ndarray, ...]]:
     """Complete a job with all that follows from its model, and return it with its initial weights.
 
     An invalid job fails at once, not half a minute later on the nodes. Raises like
-    `build_model_job`; MissingExtra; InvalidConfig for an unknown aggregator or compressor, a cut
-    that the network lacks, and a job that is too large for a message.
+    `build_model_job`; MissingExtra; InvalidConfig for an unknown aggregator or compressor, a
+    partition point that the network lacks, and a job that is too large for a message.
     """
     if not job.has_strategy:
         find_aggregator(job.aggregator)

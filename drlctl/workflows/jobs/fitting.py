@@ -36,9 +36,7 @@ from drlctl.workflows.jobs.run_jobs import run_remaining, warm_up
 from drlctl.workflows.jobs.site_job import NOBODY_DECIDES
 
 OnUnfinished = Callable[[FitRun], None]
-"""Called with the results so far of a run that is interrupted or fails, after its nodes have
-stopped.
-"""
+"""Called with the results so far of an interrupted or failed run, once its nodes have stopped."""
 
 
 def fit(
@@ -51,8 +49,9 @@ def fit(
     on_unfinished: OnUnfinished = lambda _: None,
     strategies: tuple[str, ...] = (),
 ) -> FitRun:
-    """Start nodes with the scenario's links and tiers and a device per client, and run jobs on them
-    one after another.
+    """Start nodes on this host, and run jobs on them one after another.
+
+    The nodes have the scenario's links and tiers, and a device for each client.
 
     `strategies`: the custom ones that the user has named. A scenario or a run's folder cannot allow
     code.
@@ -73,7 +72,14 @@ def fit(
     check_data(first)
     jobs = [first, *jobs[1:]]
     folder = create_run(root, scenario, seeds=[jobs[0].seed], name=run_name)
-    return _run_jobs(scenario, jobs, folder, progress, on_unfinished, strategies)
+    return _run_jobs(
+        scenario,
+        jobs,
+        folder,
+        progress=progress,
+        on_unfinished=on_unfinished,
+        strategies=strategies,
+    )
 
 
 def fit_on_machines(
@@ -94,7 +100,9 @@ def fit_on_machines(
     folder = create_run(root, scenario, seeds=[job.seed], name=run_name)
     write_json(folder.path / MACHINES_NAME, machines)
     write_json(folder.path / JOBS_NAME, [job])
-    return _run_on_machines(job, start, folder, progress, on_clients, on_unfinished)
+    return _run_on_machines(
+        job, start, folder, progress=progress, on_clients=on_clients, on_unfinished=on_unfinished
+    )
 
 
 def resume(
@@ -119,10 +127,24 @@ def resume(
 
     start = _reload_initial_weights(jobs[0])
     if jobs[0].data.is_own:
-        return _run_on_machines(jobs[0], start, folder, progress, on_clients, on_unfinished)
+        return _run_on_machines(
+            jobs[0],
+            start,
+            folder,
+            progress=progress,
+            on_clients=on_clients,
+            on_unfinished=on_unfinished,
+        )
 
     check_data(jobs[0])
-    return _run_jobs(scenario, jobs, folder, progress, on_unfinished, strategies)
+    return _run_jobs(
+        scenario,
+        jobs,
+        folder,
+        progress=progress,
+        on_unfinished=on_unfinished,
+        strategies=strategies,
+    )
 
 
 def explain_resuming(run: FitRun) -> str:
@@ -178,6 +200,7 @@ def _run_on_machines(
     job: FitJob,
     start: Sequence[np.ndarray],
     folder: RunFolder,
+    *,
     progress: Progress,
     on_clients: OnClients,
     on_unfinished: OnUnfinished,
@@ -188,18 +211,16 @@ def _run_on_machines(
     with lock_run(folder):
         ledger = FitLedger(folder, [job], ())
         with _tell_if_unfinished(ledger, on_unfinished):
-            ledger.add(
+            records = run_on_machines(
                 job,
-                run_on_machines(
-                    job,
-                    start,
-                    machines,
-                    folder.weights,
-                    progress,
-                    on_clients,
-                    lambda so_far: so_far.save(machines.site),
-                ),
+                start,
+                machines,
+                folder.weights,
+                progress,
+                on_clients=on_clients,
+                on_round=lambda so_far: so_far.save(machines.site),
             )
+            ledger.add(job, records)
     return ledger.run
 
 
@@ -231,6 +252,7 @@ def _run_jobs(
     scenario: Scenario,
     jobs: Sequence[FitJob],
     folder: RunFolder,
+    *,
     progress: Progress,
     on_unfinished: OnUnfinished,
     strategies: tuple[str, ...],

@@ -1,5 +1,6 @@
-"""Build the scenario (scenario and profile) in which a site's policy learns tau: one usual device,
-beside the model's last training job.
+"""Build the scenario and the profile with which a site's policy learns tau.
+
+The scenario has one usual device, beside the model's last training job.
 
 site_tau.py calls `build_job_scenario`, which has these steps:
 
@@ -25,6 +26,7 @@ from msgspec.structs import replace
 from drlctl.console.output import note
 from drlctl.envs.job_config import TAUS, JobConfig, check_beside, make_fixed_tau
 from drlctl.envs.pairing import ProfiledScenario
+from drlctl.envs.scenario import Scenario
 from drlctl.envs.workload import compute_mean_rate_per_s
 from drlctl.runtime.errors import DrlctlError, InvalidInput
 from drlctl.runtime.host.progress import Progress
@@ -64,7 +66,7 @@ With a target, each round waits for the evaluation of the last, as if tau were d
 
 def build_job_scenario(
     site: Path,
-    profiled: ProfiledScenario,
+    pair: ProfiledScenario,
     config: JobConfig,
     progress: Progress,
     *,
@@ -78,7 +80,7 @@ def build_job_scenario(
     earlier call are used, if there are any.
     Raises InvalidInput for a job that the simulator does not model, or that has too few rounds.
     """
-    scenario, profile = profiled
+    scenario, profile = pair
     last = read_site_job(site, scenario.model)
     if last is None:
         return None
@@ -98,44 +100,15 @@ def build_job_scenario(
             f"the simulator does not model the last job of {fit.model}: {exc}"
         ) from exc
 
-    path = locate_job(site, fit.model).with_name("profile.json")
-    if path.exists():
-        measured = read_json(path, JobProfile, "the measurements of a job")
-    else:
-        measured = None
-    wan_s = make_wan_model(scenario.replace_fit(fit), profile.wan)
-    if may_measure and fit.data.is_own and not _covers(measured, fit, config):
-        try:
-            *fitted, held_out = _record_taus(site, replace(last, job=fit), config, progress)
-            measured = profile_job(fit, fitted, [held_out], wan_s)
-            write_json(path, measured)
-        except DrlctlError as exc:
-            note(f"the devices cannot try other taus now, so earlier rounds are used: {exc}")
-    if measured is None:
-        recorded = [_make_recording(last)]
-        # No run is held out, so the errors are unknown.
-        measured = replace(profile_job(fit, recorded, recorded, wan_s), errors=())
-        note(
-            f"the effect of other taus than {sorted({record.tau for record in last.rounds})} on the"
-            " loss is ASSUMED"
-        )
+    measured = _profile_last_job(
+        site, pair, replace(last, job=fit), config, progress, may_measure=may_measure
+    )
     note(*describe_job_profile(measured))
 
     num_requests = scenario.workload.num_requests
     if fit.data.is_own:
-        round_s = (
-            median(record.compute_s + record.transfer_s for record in last.rounds)
-            + measured.aggregation_s
-        )
-        per_round = round_s * compute_mean_rate_per_s(scenario.workload)
-        num_requests = int(
-            np.clip(min(fit.rounds, MAX_EPISODE_ROUNDS) * per_round, *EPISODE_REQUESTS)
-        )
-        if 2 * per_round > EPISODE_REQUESTS[1]:
-            raise InvalidInput(
-                f"a round lasts {per_round:.0f} requests, too many to simulate; run a job with a"
-                " smaller --tau"
-            )
+        num_requests = _count_episode_requests(scenario, last, measured)
+
     objective = scenario.objective
     if not objective.loss_drop:  # the scenario gives the job's loss no weight
         objective = replace(objective, loss_drop=ERRORS_PER_LOSS * objective.error * num_requests)
@@ -154,6 +127,63 @@ def build_job_scenario(
         job=config,
     )
     return ProfiledScenario(beside, replace(profile, job=replace(measured, digest=hash_job(fit))))
+
+
+def _profile_last_job(
+    site: Path,
+    pair: ProfiledScenario,
+    last: SiteJob,
+    config: JobConfig,
+    progress: Progress,
+    *,
+    may_measure: bool,
+) -> JobProfile:
+    """The profile of a job, which predicts its times and its loss for any tau.
+
+    New short runs give it, if they are allowed and the kept profile does not cover the job.
+    Otherwise it is the kept profile. Without one, it is fitted to the rounds of `last` alone.
+    """
+    fit = last.job
+    path = locate_job(site, fit.model).with_name("profile.json")
+    measured = None
+    if path.exists():
+        measured = read_json(path, JobProfile, "the measurements of a job")
+
+    wan_s = make_wan_model(pair.scenario.replace_fit(fit), pair.profile.wan)
+    if may_measure and fit.data.is_own and not _covers(measured, fit, config):
+        try:
+            *fitted, held_out = _record_taus(site, last, config, progress)
+            measured = profile_job(fit, fitted, [held_out], wan_s)
+            write_json(path, measured)
+        except DrlctlError as exc:
+            note(f"the devices cannot try other taus now, so earlier rounds are used: {exc}")
+    if measured is not None:
+        return measured
+
+    recorded = [_make_recording(last)]
+    # No run is held out, so the errors are unknown.
+    assumed = replace(profile_job(fit, recorded, recorded, wan_s), errors=())
+    known_taus = sorted({record.tau for record in last.rounds})
+    note(f"the effect of other taus than {known_taus} on the loss is ASSUMED")
+    return assumed
+
+
+def _count_episode_requests(scenario: Scenario, last: SiteJob, measured: JobProfile) -> int:
+    """The number of requests that arrive during the job, within the limits of an episode.
+
+    Raises InvalidInput if an episode could not hold two rounds.
+    """
+    work_s = median(record.compute_s + record.transfer_s for record in last.rounds)
+    round_s = work_s + measured.aggregation_s
+    per_round = round_s * compute_mean_rate_per_s(scenario.workload)
+    if 2 * per_round > EPISODE_REQUESTS[1]:
+        raise InvalidInput(
+            f"a round lasts {per_round:.0f} requests, too many to simulate; run a job with a"
+            " smaller --tau"
+        )
+
+    num_rounds = min(last.job.rounds, MAX_EPISODE_ROUNDS)
+    return int(np.clip(num_rounds * per_round, *EPISODE_REQUESTS))
 
 
 def leave_out_slow_taus(config: JobConfig, step_s: float) -> JobConfig:
@@ -221,7 +251,13 @@ def _record_taus(
         )
         so_far: list[SiteJob] = []
         run_on_machines(
-            replace(job, folder=""), start, machines, None, progress, None, so_far.append
+            replace(job, folder=""),
+            start,
+            machines,
+            None,
+            progress,
+            on_clients=None,
+            on_round=so_far.append,
         )
         if not so_far:
             raise InvalidInput("no client has measured a loss")
@@ -230,8 +266,9 @@ def _record_taus(
 
 
 def can_adapt_tau(fit: FitJob) -> bool:
-    """Whether the job may have the adaptive rule of Wang et al., which needs SGD and the gradient
-    of each client.
+    """Whether the job may have the adaptive rule of Wang et al.
+
+    That rule needs SGD, and the gradient of each client.
     """
     try:
         replace(fit, tau=replace(fit.tau, rule="adaptive"))

@@ -47,8 +47,10 @@ class Machines(msgspec.Struct, frozen=True, kw_only=True):
 
 
 def locate_site(site: Path) -> Path:
-    """The folder from which a job reads its site: `site`, or on a trainer's host one with a fresh
-    copy of the machines and configuration.
+    """The folder from which a job reads its site.
+
+    That is `site`. On a trainer's host, it is a folder with a fresh copy of the site's machines and
+    configuration.
 
     Raises InvalidConfig if there is neither, and the errors of `ask_membership`.
     """

@@ -1,5 +1,6 @@
-"""The end of a job that has trained a model: build its new version, and compare that with the old
-one on held-back data.
+"""The end of a job that has trained a model.
+
+Its new version is built, and compared with the old one on held-back data.
 """
 
 from __future__ import annotations
@@ -45,14 +46,13 @@ def make_version(run: FitRun, progress: Progress) -> TrainedVersion | None:
     built = build_version(job.model, folder.weights, job.data.classes, progress)
     keep_trained_version(built.spec, built.folder)
     manifest = load_manifest(built.folder)
+    comparison = run.jobs[0].comparison if job.data.is_own else _compare_here(job, folder.weights)
     version = TrainedVersion(
         model=job.model,
         version=manifest.version,
         old_version=job.model_facts.version,
         folder=str(built.folder),
-        comparison=run.jobs[0].comparison
-        if job.data.is_own
-        else _compare_here(job, folder.weights),
+        comparison=comparison,
         notes=(*manifest.notes, *manifest.warnings),
     )
     write_json(folder.summary, replace(run, version=version))

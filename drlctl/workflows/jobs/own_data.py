@@ -1,7 +1,7 @@
 """Run a training job on the running nodes of a site, where each client trains on its own data.
 
 `run_on_machines` opens two sessions. The first enrols the clients: each loads its data, and the
-responses tell at which edge it is. The second assigns the roles by these edges, and runs the
+replies tell at which edge it is. The second assigns the roles by these edges, and runs the
 rounds. At the end, the first session stops the job on all nodes.
 """
 
@@ -48,11 +48,13 @@ def run_on_machines(
     machines: Machines,
     result: Path | None,
     progress: Progress,
+    *,
     on_clients: OnClients | None,
     on_round: Callable[[SiteJob], None],
 ) -> tuple[RoundRecord, ...]:
-    """Run the job to its end, from its start or its saved state, write the state dict to `result`,
-    and return the records of all rounds.
+    """Run the job to its end, and return the records of all rounds.
+
+    It begins at its start or its saved state, and writes the state dict to `result`.
 
     `on_round` gets the job with its rounds so far. It is not called if the job's server has lost
     the initial loss in a restart. The nodes are free for other jobs afterwards. They keep the job's
@@ -71,19 +73,11 @@ def run_on_machines(
     def keep_round(
         clients: Sequence[EnrolledClient], record: RoundRecord, report: FitReport
     ) -> None:
-        """Add a round to `rounds`, in the form that the simulation of this job needs
-        (job_scenario.py).
-        """
+        """Add a round to `rounds`, in the form that job_scenario.py needs to simulate this job."""
         # The simulator counts local steps. So epochs are converted to the steps of the largest
         # client.
-        epoch_steps = max(
-            1,
-            *(
-                one.ready.num_examples // job.local.batch_size
-                for one in clients
-                if one.ready is not None
-            ),
-        )
+        sizes = [one.ready.num_examples for one in clients if one.ready is not None]
+        epoch_steps = max(1, *(size // job.local.batch_size for size in sizes))
         tau = job.local.epochs * epoch_steps if job.local.epochs else record.tau
 
         # Without the results on the clients' held-back data.
@@ -121,14 +115,8 @@ def tabulate_clients(job: FitJob, clients: Sequence[EnrolledClient]) -> Grid:
 
     def format_row(client: EnrolledClient) -> tuple[str, ...]:
         if (ready := client.ready) is None:
-            return (
-                client.name,
-                "",
-                "",
-                "",
-                "",
-                "refuses" if client.error else "absent, and may join later",
-            )
+            state = "refuses" if client.error else "absent, and may join later"
+            return (client.name, "", "", "", "", state)
 
         classes = f"{_has_class(job, ready).sum()} of {len(job.data.classes)}"
         return (
@@ -147,8 +135,9 @@ def tabulate_clients(job: FitJob, clients: Sequence[EnrolledClient]) -> Grid:
 
 
 def check_clients(job: FitJob, clients: Sequence[EnrolledClient]) -> None:
-    """Raise InvalidInput with the reason of each client that refuses, and PeerLost if too few are
-    there for a round.
+    """Raise InvalidInput with the reason of each client that refuses.
+
+    Raises PeerLost if too few clients are there for a round.
     """
     names_by_reason: dict[str, list[str]] = {}
     for client in clients:

@@ -26,8 +26,7 @@ from drlctl.workflows.jobs.fit_checks import resolve_job
 
 
 def warm_up(nodes: RunningNodes, num_clients: int, progress: Progress) -> None:
-    """Let all nodes train for one step, so that the first job of a comparison does not pay for
-    loading torch.
+    """Let all nodes train for one step, so that a comparison's first job does not load torch.
 
     Raises as `run_job`.
     """
@@ -68,8 +67,9 @@ def run_remaining(
 def run_job(
     nodes: RunningNodes, job: FitJob, progress: Progress, result: Path | None = None
 ) -> tuple[RoundRecord, ...]:
-    """Run one job to its end, from its start or its saved state, and return the records of all
-    rounds.
+    """Run one job to its end, and return the records of all rounds.
+
+    It begins at its start, or at its saved state.
 
     `result`: the file for the state dict of the trained network.
     Raises like `resolve_job`, InvalidInput if a node refuses it, RoundFailed, PeerLost, and
@@ -118,20 +118,10 @@ def follow(
             return
         if job.data.is_own:
             reasons = explain_left_out(record)
-            note(
-                *(
-                    f"round {record.round} goes without {name}: {reason}"
-                    for name, reason in reasons.items()
-                    if name not in away
-                )
-            )
-            note(
-                *(
-                    f"{name} takes part from round {record.round} on"
-                    for name in record.clients
-                    if name in away
-                )
-            )
+            gone = [f"{name}: {reason}" for name, reason in reasons.items() if name not in away]
+            note(*(f"round {record.round} goes without {text}" for text in gone))
+            returned = [name for name in record.clients if name in away]
+            note(*(f"{name} takes part from round {record.round} on" for name in returned))
             away.update(reasons)
             away.difference_update(record.clients)
         progress(describe_round(job, record), record.round / job.rounds)
@@ -146,9 +136,7 @@ def follow(
 
 
 def raise_if_node_ended(nodes: RunningNodes, failure: DrlctlError) -> None:
-    """Raise SystemFailure with the last output of a node that has ended, if one has, because that
-    is the cause of `failure`.
-    """
+    """If a node has ended, raise SystemFailure with its last output, as the cause of `failure`."""
     try:
         nodes.check()
     except SystemFailure as ended:

@@ -1,5 +1,4 @@
-"""Keep the last training job of each model of a site, and let the released policy decide the tau of
-a new job.
+"""Keep the last training job of each model of a site, and let its policy decide a new job's tau.
 
 A running job saves its rounds as a `SiteJob`. `drlctl train --site` simulates that job to learn tau
 (job_scenario.py). When `drlctl fit` prepares the next job on the site, it calls
@@ -69,19 +68,16 @@ def read_site_job(site: Path, model: str) -> SiteJob | None:
 
 
 def hand_tau_to_policy(site: Path, job: FitJob, given: Sequence[str]) -> FitJob:
-    """Let the released policy decide the job's tau, if it has learned that, and if the owner has
-    not set the work of a round.
+    """Let the released policy decide the job's tau, if it has learned that.
+
+    It does not if the owner has set the work of a round.
 
     `given`: the keys that the owner has set. Raises InvalidConfig for a decided tau that no policy
     would decide, and InvalidRelease.
     """
     demands_policy = job.tau.rule == "decided"
-    if not demands_policy and {
-        "fit.tau",
-        "fit.tau.rule",
-        "fit.tau.tau",
-        "fit.local.epochs",
-    }.intersection(given):
+    keys_of_work = {"fit.tau", "fit.tau.rule", "fit.tau.tau", "fit.local.epochs"}
+    if not demands_policy and keys_of_work.intersection(given):
         return job
 
     releases = ReleaseFolder(site)

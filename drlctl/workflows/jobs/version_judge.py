@@ -37,10 +37,10 @@ class VersionJudge:
         self._accepted = [(self._logits, job.model_facts.new_classes)]
 
     def compare(self, weights: Path) -> VersionComparison:
-        """Compare a state dict with the last accepted version, or with an earlier one against which
-        it does harm.
+        """Compare a state dict with the last accepted version.
 
-        The earlier versions count too, so that a class cannot be lost in many small steps.
+        If it does harm against an earlier version, the result is that comparison instead. That way,
+        a class cannot be lost in many small steps.
         """
         self._network.load_state_dict(load_file(weights))
         self._logits = compute_logits(self._network, self._held_back)

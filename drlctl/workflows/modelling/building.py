@@ -1,5 +1,4 @@
-"""Build models for the user's own data, add and compress them, and report the results: for
-`drlctl models`.
+"""The work of `drlctl models`: build, add and compress models, and report the results.
 
 All other commands, and the Python API, turn an ONNX file or an hf:// name into a model with
 `resolve_model`.
@@ -56,8 +55,9 @@ from drlctl.runtime.models.spec.zoo import ZOO
 
 
 class Confidence(msgspec.Struct, frozen=True, kw_only=True):
-    """Results of exits by confidence on the test split, with thresholds calibrated on the
-    validation split.
+    """Results of exits by confidence on the test split.
+
+    The thresholds are calibrated on the validation split.
     """
 
     thresholds: tuple[float, ...]
@@ -67,8 +67,9 @@ class Confidence(msgspec.Struct, frozen=True, kw_only=True):
     accuracy: float | None
     """None without labels."""
     saved_fraction: float
-    """Mean reference time that is saved, as a share of the full network's; below 0 if the heads
-    take longer than that.
+    """The mean reference time that is saved, as a share of the full network's.
+
+    It is below 0 if the heads take longer than the time that the exits save.
     """
 
 
@@ -78,7 +79,7 @@ class VariantReport(msgspec.Struct, frozen=True, kw_only=True):
     accuracy: tuple[float, ...]
     """Share of correct predictions of each exit, on the test split; empty without labels."""
     largest_difference: float | None
-    """Largest difference from the untouched model's outputs, at any cut.
+    """Largest difference from the untouched model's outputs, at any partition point.
 
     It is None if they could not be compared.
     """
@@ -116,8 +117,9 @@ class Built(msgspec.Struct, frozen=True, kw_only=True):
 
 
 def build_model(target: str, options: ModelOptions, progress: Progress) -> Built:
-    """Train `target` on the data of the options; or without data, build the model of that name as
-    it is specified.
+    """Train `target` on the data of the options.
+
+    Without data, it builds the model of that name as it is specified.
 
     Raises InvalidConfig for options without data, and like `make_spec` and `ensure_model`.
     """
@@ -143,8 +145,7 @@ def build_model(target: str, options: ModelOptions, progress: Progress) -> Built
 def add_model(
     target: str, options: ModelOptions, progress: Progress, reset: Sequence[str] = ()
 ) -> Built:
-    """Build and register a trained network, without training it; or copy the folder of a built
-    model.
+    """Build and register a trained network without training it, or copy a built model's folder.
 
     A model that exists keeps the options that are not given again, except the fields in `reset`.
     Raises like `add_spec`, `build_own` and `add_folder`.
@@ -260,12 +261,9 @@ def compress_model(
     folder = build_spec(spec, progress=progress, earlier=earlier)
     inputs = load_examples(earlier, "test").inputs(0)
     full_variant = load_manifest(earlier).full_variant
-    if (
-        measure_deviation(
-            _run_whole(folder, full_variant, inputs), _run_whole(earlier, full_variant, inputs)
-        ).relative
-        > TOLERANCE
-    ):
+    new_outputs = _run_whole(folder, full_variant, inputs)
+    old_outputs = _run_whole(earlier, full_variant, inputs)
+    if measure_deviation(new_outputs, old_outputs).relative > TOLERANCE:
         shutil.rmtree(folder)
         raise InvalidModel(
             f"the network of {name!r} gives other outputs than when it was built; add or build it"
@@ -286,10 +284,10 @@ def _run_whole(directory: Path, variant: str, inputs: Tensors) -> Tensors:
 
 
 def report(directory: Path, *, measure_memory: bool = False) -> Built:
-    """The figures of a built model, from its manifest and its predictions to the test split."""
+    """The figures of a built model, from its manifest and its predictions on the test split."""
     manifest = load_manifest(directory)
     variants = {
-        variant: _report_variant(directory, manifest, variant, measure_memory)
+        variant: _report_variant(directory, manifest, variant, measure_memory=measure_memory)
         for variant in manifest.variants
     }
     return Built(
@@ -310,7 +308,7 @@ def report(directory: Path, *, measure_memory: bool = False) -> Built:
 
 
 def _report_variant(
-    directory: Path, manifest: Manifest, variant: str, measure_memory: bool
+    directory: Path, manifest: Manifest, variant: str, *, measure_memory: bool
 ) -> VariantReport:
     info = manifest.variants[variant]
     return VariantReport(
@@ -333,11 +331,12 @@ def _evaluate_exits(directory: Path, manifest: Manifest, variant: str) -> Confid
     taken = take_exits(results.entropies, info.exit_thresholds)
     costs_s = np.array(info.compute_exit_costs_s(manifest.exit_ends))
     full_s = sum(info.stage_reference_s) + info.head_reference_s[-1]
+    accuracy = None
+    if not manifest.is_unlabelled:
+        accuracy = float(results.correct[taken, np.arange(len(taken))].mean())
     return Confidence(
         thresholds=info.exit_thresholds,
         shares=tuple((np.bincount(taken, minlength=len(costs_s)) / len(taken)).tolist()),
-        accuracy=None
-        if manifest.is_unlabelled
-        else float(results.correct[taken, np.arange(len(taken))].mean()),
+        accuracy=accuracy,
         saved_fraction=float(1 - costs_s[taken].mean() / full_s),
     )

@@ -1,4 +1,4 @@
-"""Find the cuts of a network without building it: for `drlctl models split`."""
+"""Find the partition points of a network without building it: for `drlctl models split`."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ class Cut(CutPoint, frozen=True, kw_only=True):
 
 
 class Split(msgspec.Struct, frozen=True, kw_only=True):
-    """The cuts of a network."""
+    """The partition points of a network."""
 
     target: str
     input: TensorSpec
@@ -43,7 +43,7 @@ class Split(msgspec.Struct, frozen=True, kw_only=True):
 
 
 def split_network(target: str, shape: str, dtype: str, max_stages: int | None = None) -> Split:
-    """Export an untrained network as for building, and find its cuts.
+    """Export an untrained network as for building, and find its partition points.
 
     `target`: a model, an ONNX file, or `package.module:factory`, also in the current folder.
     `shape`: "1x3x64x64", or "1x16,mask=1x16:int64" for several inputs. `max_stages`: default, those

@@ -34,8 +34,10 @@ def get_special_path(model: str, scenario: Scenario) -> Path:
 
 
 def choose_profile_path(model: str, scenario: Scenario) -> Path:
-    """The file for a new profile: the model's default file, or the scenario's special one if the
-    default file is still valid.
+    """The file for a new profile.
+
+    It is the model's default file, or the scenario's special one if the default file is still
+    valid.
     """
     path = get_profile_path(model)
     try:
@@ -99,8 +101,7 @@ def _read(scenario: Scenario, model: str, path: Path) -> ProfiledScenario:
 
 
 def _check_model(profile: Profile) -> None:
-    """Raise InvalidProfile if the model has changed since the measurement: its version, exits,
-    variants or examples.
+    """Raise InvalidProfile if the model's version, exits, variants or examples have changed.
 
     A missing model is built first, unless it is only a table. A model that comes with drlctl is not
     built if the profile names no version, or was measured on running nodes, whose version a new
@@ -142,7 +143,7 @@ def _check_model(profile: Profile) -> None:
 
 
 def _has_results_of(profile: Profile, directory: Path) -> bool:
-    """Whether the same examples are right in the profile and in the model's folder.
+    """Whether the same examples are correct in the profile and in the model's folder.
 
     The examples are no part of the version.
     """

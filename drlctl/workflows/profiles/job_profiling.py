@@ -1,5 +1,6 @@
-"""Profile the training job of a scenario: record live rounds without requests, and fit the
-convergence model to them.
+"""Profile a scenario's training job: record live rounds, and fit the convergence model to them.
+
+No requests run beside these rounds.
 
 The convergence model predicts the job's loss for any taus. `profile_job_live` records two groups of
 runs:
@@ -40,8 +41,9 @@ _SEEDS, _STARTS_S = range(8), tuple(range(0, 60, 5))
 """Seeds of rate traces, and start times in them, over which the time of a transfer is averaged."""
 
 MIN_ROUNDS, MAX_STRETCH = 5, 3.0
-"""A recording has at least `MIN_ROUNDS` rounds; for that it may take `MAX_STRETCH` times
-`job.record_s`.
+"""A recording has at least MIN_ROUNDS rounds, and may take MAX_STRETCH times `job.record_s`.
+
+It takes longer than `job.record_s` only to get those rounds.
 """
 EPISODES_COVERED = 2.0
 """Length of a fitted run, in mean episodes.
@@ -120,8 +122,9 @@ def profile_job_live(
 
 
 def make_wan_model(scenario: Scenario, wan: LinkProfile) -> Callable[[float, float], float]:
-    """(bytes of an update, bytes of the weights) -> seconds that a round of the scenario's job
-    spends between edge and server.
+    """A function that gives the seconds that a round of the job spends between edge and server.
+
+    Its arguments are the bytes of an update and the bytes of the weights.
     """
     link = emulate_link(scenario.topology.wan, wan)
 

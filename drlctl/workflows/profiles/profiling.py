@@ -1,5 +1,4 @@
-"""`drlctl profile` as a function: start a scenario's nodes, measure its model on them, and
-calibrate the simulator.
+"""`drlctl profile` as a function: measure a model on live nodes, and calibrate the simulator.
 
 The result is a profile: the model's times, sizes and accuracies on device, edge and cloud.
 `_profile_nodes` makes it in these steps:
@@ -92,8 +91,9 @@ def adapt_to_model(scenario: Scenario, model: str, progress: Progress) -> Scenar
 
 
 def profile_live(scenario: Scenario, progress: Progress) -> tuple[Profile, Residuals]:
-    """Start the scenario's nodes, measure its model and its training job on them, calibrate the
-    simulator, and stop them.
+    """Measure the scenario's model and training job, and calibrate the simulator.
+
+    The scenario's nodes are started for that, and stopped afterwards.
 
     Raises MissingExtra if the model is not built and cannot be, SystemFailure if a node does not
     start, PeerLost if it does not answer, and what `profile_job_live` raises.

@@ -1,9 +1,10 @@
-"""Build a scenario that replays a site's recorded requests: its devices and edges, and traces of
-their arrivals and links.
+"""Build a scenario that replays a site's recorded requests.
+
+It has the site's devices and edges, and traces of their arrivals and links.
 
 A `Timeline` holds the requests of one device. From the timelines, `fit_site_scenario`
 (training/measured_site.py) gets the workload with `replay_arrivals`, and the nodes and links with
-`replay_topology`. `keep_scenario` saves a scenario, which is a scenario with its profile.
+`replay_topology`. `keep_scenario` saves a scenario with its profile.
 
 Any device can report anything, so each figure is held within the limits of a scenario.
 """
@@ -56,19 +57,16 @@ LONGEST_STEP = 5.0
 Simulated requests then meet outages as often as the recorded ones did.
 """
 NUM_LATEST = 50
-"""Number of each device's latest requests that give the deadline and the privacy limit, which the
-owner may have changed lately.
+"""Number of each device's latest requests that give the deadline and the privacy limit.
+
+The owner may have changed those lately.
 """
 FASTEST_BYTES_PER_S = 1e11
 LONGEST_DELAY_S = 9.0
 OWN_LINK_RATIO = 2.0
-"""An edge gets a link of its own if its rate or delay differs from the usual one by more than this
-factor.
-"""
+"""An edge gets its own link if its rate or delay differs from the usual by over this factor."""
 OWN_LINK_OUTAGE = 0.01
-"""An edge also gets a link of its own if its share of time in outages exceeds the usual one by more
-than this.
-"""
+"""An edge also gets its own link if its share of time in outages is over the usual plus this."""
 
 
 def _sort_by_time(
@@ -123,8 +121,9 @@ class Timeline:
 def replay_arrivals(
     described: WorkloadConfig, devices: Sequence[Timeline], folder: Path
 ) -> WorkloadConfig:
-    """The workload with each device's own arrivals, in a file in `folder`, and with the median
-    deadline and privacy limit.
+    """The workload with each device's own arrivals, and the median deadline and privacy limit.
+
+    The arrivals are written to a file in `folder`.
     """
     lines = [",".join(DEVICE_HEADER)]
     for index, device in enumerate(devices):
@@ -165,8 +164,9 @@ class RecordedLink(NamedTuple):
     """A link as some devices have seen it."""
 
     traces: list[dict[str, list[float]]]
-    """The lines of a trace file, one for each device: the times "t" in seconds, and the rate "mbps"
-    from each time on.
+    """The lines of a trace file, one for each device.
+
+    A line has the times "t" in seconds, and the rate "mbps" from each time on.
     """
     rate_bytes_per_s: float
     """The median rate while the link was up."""
@@ -188,6 +188,22 @@ class RecordedLink(NamedTuple):
             max(*ratios, 1 / min(ratios)) > OWN_LINK_RATIO
             or self.outage_share > usual.outage_share + OWN_LINK_OUTAGE
         )
+
+
+class _Period(NamedTuple):
+    """A link from one of a device's decisions to the next."""
+
+    length_s: float
+    rate_bytes_per_s: float
+    view: LinkView | None
+    """The link as the device saw it; None during an outage."""
+
+
+_FindViews = Callable[[list[RouteView]], list[LinkView] | None]
+"""Picks a link from the working routes of a request.
+
+It returns [] if the link is down, and None if that is unknown.
+"""
 
 
 def _list_routes(request: Recorded) -> list[RouteView]:
@@ -225,66 +241,69 @@ def _trace_wan(devices: Sequence[Timeline], edges: Collection[str]) -> RecordedL
     return _trace_link(devices, find_views)
 
 
-def _trace_link(
-    devices: Sequence[Timeline], find_views: Callable[[list[RouteView]], list[LinkView] | None]
-) -> RecordedLink | None:
-    """Trace a link from when it is first up; None if it never is.
-
-    `find_views` picks the link from the working routes of a request. It returns [] if the link is
-    down, and None if that is unknown.
-    """
+def _trace_link(devices: Sequence[Timeline], find_views: _FindViews) -> RecordedLink | None:
+    """Trace a link from when it is first up; None if it never is."""
     traces = []
-    views = []
-    down_s = total_s = 0.0
+    views: list[LinkView] = []
+    down_s = 0.0
+    total_s = 0.0
     for device in devices:
-        periods: list[tuple[float, float]] = []  # (seconds, bytes per second)
-        requests, gaps_s = device.by_decision
-        seen = [
-            find_views([route for route in _list_routes(one) if route.uplink.overdue_s < STALL_S])
-            for one in requests
-        ]
+        periods = _list_periods(device, find_views)
+        if not periods:
+            continue
 
-        # A device notices an outage late, so the offloads that failed just before are in it.
-        for index in reversed(range(len(gaps_s))):
-            if (
-                seen[index + 1] == []
-                and requests[index].ended.link_bytes[0]
-                and not is_served(requests[index])
-            ):
-                seen[index] = []
-
-        for found, step_s in zip(seen, gaps_s.clip(max=LONGEST_STEP * gaps_s.mean()), strict=False):
-            if found:
-                views.append(found[0])
-                periods.append((step_s, min(found[0].rate_bytes_per_s, FASTEST_BYTES_PER_S)))
-            elif found is not None and periods:
-                periods.append((step_s, 0.0))
-
-        if periods:
-            lengths_s, rates = np.array(periods).T
-            mbps = (rates * 8e-6).round(4).tolist()
-            traces.append(
-                {"t": [0.0, *lengths_s.cumsum().round(4).tolist()], "mbps": [*mbps, mbps[-1]]}
-            )
-            down_s += lengths_s[rates == 0].sum()
-            total_s += lengths_s.sum()
+        views += [period.view for period in periods if period.view is not None]
+        lengths_s, rates = np.array([(one.length_s, one.rate_bytes_per_s) for one in periods]).T
+        mbps = (rates * 8e-6).round(4).tolist()
+        times_s = [0.0, *lengths_s.cumsum().round(4).tolist()]
+        traces.append({"t": times_s, "mbps": [*mbps, mbps[-1]]})
+        down_s += lengths_s[rates == 0].sum()
+        total_s += lengths_s.sum()
 
     if not views:
         return None
-    rate = np.clip(
-        median(view.rate_bytes_per_s for view in views), FLOOR_BYTES_PER_S, FASTEST_BYTES_PER_S
-    )
-    down_rate = median(
-        [view.response_bytes / view.response_s for view in views if view.response_s] or [rate]
-    )
-    delay_s = min(median(view.delay_s for view in views), LONGEST_DELAY_S)
+
+    median_rate = median(view.rate_bytes_per_s for view in views)
+    rate = np.clip(median_rate, FLOOR_BYTES_PER_S, FASTEST_BYTES_PER_S)
+    down_rates = [view.response_bytes / view.response_s for view in views if view.response_s]
+    down_rate = median(down_rates) if down_rates else rate
     return RecordedLink(
-        traces,
-        float(rate),
-        delay_s,
-        down_s / total_s,
-        float(np.clip(down_rate, FLOOR_BYTES_PER_S, FASTEST_BYTES_PER_S)),
+        traces=traces,
+        rate_bytes_per_s=float(rate),
+        delay_s=min(median(view.delay_s for view in views), LONGEST_DELAY_S),
+        outage_share=down_s / total_s,
+        down_bytes_per_s=float(np.clip(down_rate, FLOOR_BYTES_PER_S, FASTEST_BYTES_PER_S)),
     )
+
+
+def _list_periods(device: Timeline, find_views: _FindViews) -> list[_Period]:
+    """The states of a link between a device's decisions, from when the link is first up.
+
+    Periods in which its state is unknown are left out.
+    """
+    requests, gaps_s = device.by_decision
+    seen = [find_views(_list_working_routes(request)) for request in requests]
+
+    # A device notices an outage late, so the offloads that failed just before are in it.
+    for index in reversed(range(len(gaps_s))):
+        request = requests[index]
+        if seen[index + 1] == [] and request.ended.link_bytes[0] and not is_served(request):
+            seen[index] = []
+
+    periods = []
+    lengths_s = gaps_s.clip(max=LONGEST_STEP * gaps_s.mean())
+    for views, length_s in zip(seen, lengths_s, strict=False):
+        if views:
+            rate = min(views[0].rate_bytes_per_s, FASTEST_BYTES_PER_S)
+            periods.append(_Period(length_s, rate, views[0]))
+        elif views is not None and periods:
+            periods.append(_Period(length_s, 0.0, None))
+    return periods
+
+
+def _list_working_routes(request: Recorded) -> list[RouteView]:
+    """The routes that the device reached at this request, without those whose uplink stalls."""
+    return [route for route in _list_routes(request) if route.uplink.overdue_s < STALL_S]
 
 
 def _replay_link(described: LinkConfig, link: RecordedLink | None, folder: Path) -> LinkConfig:
@@ -322,8 +341,9 @@ def replay_topology(
     clouds: Collection[str],
     folder: Path,
 ) -> Topology:
-    """The described topology with these devices, the edges that they use, and traces of their
-    links, in files in `folder`.
+    """The described topology with these devices, the edges that they use, and traces of links.
+
+    The traces are written to files in `folder`.
 
     `usual`: the device whose speeds the profile has. `clouds`: the names of the site's clouds. Each
     device must have reached an edge.
@@ -427,26 +447,28 @@ def _name_node(machine: str) -> str:
     """A machine's name in the scenario, which allows fewer names than a site does."""
     if NODE_NAME.fullmatch(machine) and machine != "cloud":
         return machine
-    return f"n-{re.sub('[^a-z0-9]', '-', machine.lower())[:22]}-{hashlib.sha256(machine.encode()).hexdigest()[:6]}"
+    readable = re.sub("[^a-z0-9]", "-", machine.lower())[:22]
+    digest = hashlib.sha256(machine.encode()).hexdigest()[:6]
+    return f"n-{readable}-{digest}"
 
 
-def keep_scenario(profiled: ProfiledScenario, folder: Path) -> ProfiledScenario:
+def keep_scenario(pair: ProfiledScenario, folder: Path) -> ProfiledScenario:
     """Write scenario.toml, its traces and profile.json into a folder, which may then be moved.
 
     Returns that scenario. Raises OSError.
     """
     kept = RunFolder(folder)
     folder.mkdir(parents=True, exist_ok=True)
-    save_profile(profiled.profile, kept.profile)
-    text = msgspec.json.encode(replace(profiled.scenario, profile=kept.profile.name))
+    save_profile(pair.profile, kept.profile)
+    text = msgspec.json.encode(replace(pair.scenario, profile=kept.profile.name))
 
     # Copy each trace, and replace its path by its bare name wherever the scenario has it.
     for path in {
-        *list_named_files(profiled.scenario.topology),
-        *list_named_files(profiled.scenario.workload),
+        *list_named_files(pair.scenario.topology),
+        *list_named_files(pair.scenario.workload),
     }:
         shutil.copy(path, folder)
         text = text.replace(msgspec.json.encode(path), msgspec.json.encode(Path(path).name))
 
     kept.save_scenario(msgspec.json.decode(text, type=Scenario))
-    return ProfiledScenario(kept.load_scenario(), profiled.profile)
+    return ProfiledScenario(kept.load_scenario(), pair.profile)

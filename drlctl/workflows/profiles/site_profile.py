@@ -40,8 +40,9 @@ LARGEST_TIME_FACTOR = 30.0
 def fit_to_requests(
     reference: Profile, site_config: Scenario, requests: Sequence[Recorded]
 ) -> Profile:
-    """A reference profile with the machines, links, inputs and overheads that the requests of one
-    device have met.
+    """Fit a reference profile to the requests of one device.
+
+    The result has the machines, links, inputs and overheads that those requests have met.
 
     Some requests must have the speeds of the device and of an edge. Without a cloud, the edge's
     speed stands in for that tier.
@@ -50,9 +51,8 @@ def fit_to_requests(
     memory_bytes = {}
     for tier in TIERS:
         if reached := [request for request in requests if tier in request.speeds]:
-            speeds[tier] = sorted(
-                (request.speeds[tier] for request in reached), key=lambda one: one.speed.slowdown
-            )[len(reached) // 2]
+            reported = [request.speeds[tier] for request in reached]
+            speeds[tier] = sorted(reported, key=lambda one: one.speed.slowdown)[len(reached) // 2]
             memory_bytes[tier] = max(
                 0, median_low(request.memory_bytes.get(tier, 0) for request in reached)
             )
@@ -66,6 +66,11 @@ def fit_to_requests(
         [(one.observation, one.ended) for one in requests],
     )
     profile = _fit_input_scale(profile, median(one.observation.input_scale for one in requests))
+    response_bytes = median_low(one.observation.response_bytes for one in requests)
+    # A request has the speeds of the tiers that its device reached. The cloud counts if the last
+    # request has it, or most do.
+    num_with_cloud = sum("cloud" in request.speeds for request in requests)
+    has_cloud = "cloud" in requests[-1].speeds or 2 * num_with_cloud > len(requests)
     return replace(
         _fit_overheads(profile, site_config, requests),
         scenario=site_config.name,
@@ -74,21 +79,14 @@ def fit_to_requests(
             for tier in TIERS
         },
         memory_bytes=memory_bytes,
-        result_bytes=min(
-            median_low(one.observation.response_bytes for one in requests), LARGEST_INPUT_BYTES
-        )
-        or profile.result_bytes,
-        # A request has the speeds of the tiers that its device reached. The cloud counts if the
-        # last request has it, or most do.
-        has_cloud="cloud" in requests[-1].speeds
-        or 2 * sum("cloud" in request.speeds for request in requests) > len(requests),
+        result_bytes=min(response_bytes, LARGEST_INPUT_BYTES) or profile.result_bytes,
+        has_cloud=has_cloud,
         of_running_nodes=True,
     )
 
 
 def trace_speeds(profile: Profile, scenario: Scenario, device: Timeline) -> SpeedTrace:
-    """The variation of a fitted profile's speeds, with a step for each of the device's latest
-    requests.
+    """The variation of a fitted profile's speeds, with a step for each recent request of a device.
 
     A tier keeps the speed of the last request that it computed. A server that lets all offloads
     fail takes a whole deadline for each.
@@ -151,10 +149,9 @@ def _fit_inputs(profile: Profile, requests: Sequence[Recorded]) -> Profile:
 
     rng = np.random.default_rng(0)
     # `correct` has an entry for each example, by split and exit. Only its lengths matter here.
-    responses = profile.variants[profile.full_variant].correct
+    correct = profile.variants[profile.full_variant].correct
     num_bytes = {
-        split: tuple(rng.choice(sizes, len(exits[-1])).tolist())
-        for split, exits in responses.items()
+        split: tuple(rng.choice(sizes, len(exits[-1])).tolist()) for split, exits in correct.items()
     }
     return replace(profile, files=replace(files, num_bytes=num_bytes))
 
@@ -177,8 +174,10 @@ def _fit_input_scale(profile: Profile, scale: float) -> Profile:
 def _fit_overheads(
     profile: Profile, site_config: Scenario, requests: Sequence[Recorded]
 ) -> Profile:
-    """The overhead of a link is the time of a transfer that its rate and delay do not explain, for
-    a request that had it to itself.
+    """The profile with the overheads that the requests show.
+
+    The overhead of a link is the time of a transfer that its rate and delay do not explain, for a
+    request that had the link to itself.
 
     The usual overhead stays with too few requests, and on an emulated link, to which the simulators
     add the described jitter themselves. `base_s` is the part of a request's latency that no tier or

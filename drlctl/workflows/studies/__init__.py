@@ -1,3 +1,1 @@
-"""Run the studies that need other workflows: `techniques` needs a profile, and `levels` training
-jobs.
-"""
+"""The studies that need other workflows: `techniques` a profile, and `levels` training jobs."""

@@ -50,8 +50,9 @@ EXPORTED = 0.8
 def run_levels(
     scenario: Scenario, *, root: Path, run_name: str | None = None, progress: Progress
 ) -> RunFolder:
-    """Train at every place of training, serve the trained networks at every level, and write
-    summary.json into a run folder.
+    """Train at every place of training, and serve the trained networks at every level.
+
+    The results go into summary.json in a new run folder.
 
     The served weights are the trained ones. Raises InvalidConfig for a job that nodes cannot serve,
     RoundFailed if a job fails, and what `fit`, `build_spec` and `serve_levels` raise.
@@ -119,8 +120,9 @@ def _train(
 def _export(
     jobs: Mapping[Place, FitJob], folder: RunFolder, progress: Progress
 ) -> dict[Place, list[Path]]:
-    """Export the server's network of each job, or that of each device, as model folders with the
-    same reference times.
+    """Export each job's networks as model folders with the same reference times.
+
+    These are the server's network, or in a `local` job that of each device.
     """
     networks: dict[Place, list[Path]] = {place: [] for place in jobs}
     for index, (place, job) in enumerate(jobs.items()):

@@ -1,5 +1,6 @@
-"""`drlctl study techniques` as a function: measure each technique, off and on, on the same live
-requests.
+"""`drlctl study techniques` as a function: measure each technique off and on, with live requests.
+
+Both settings get the same requests.
 
 The speed of the host drifts, so both settings of a technique take turns in blocks: short episodes,
 each with its own seed. The first setting alternates too. A technique that is a setting of nodes
@@ -54,14 +55,13 @@ from drlctl.workflows.profiles.profiling import profile_live
 CODECS = ("identity", "fp16", "int8", "int8+zstd", "topk10", "identity+zstd", "identity+lz4")
 """Codecs that are measured if the scenario lists none."""
 DECISION_BUDGET_S = 0.2
-"""Decisions are fixed here, so the device waits long for them: on a busy host a late one must not
-be replaced by the fallback's.
+"""The device's long wait for a decision.
+
+Decisions are fixed here, so on a busy host the fallback must not replace a late one.
 """
 NUM_BLOCKS = 6
 SHORTEST_BLOCK = 20
-"""The requests of a scenario's evaluation are divided into `NUM_BLOCKS`, of at least
-`SHORTEST_BLOCK` requests.
-"""
+"""An evaluation's requests are divided into NUM_BLOCKS blocks of at least this many requests."""
 PROFILE_SHARE = 0.2
 """Share of profiling in the progress."""
 
@@ -76,8 +76,9 @@ def run_techniques(
     run_name: str | None = None,
     progress: Progress,
 ) -> tuple[RunFolder, tuple[Effect, ...]]:
-    """Measure every technique (or those in `names`) off and on, live; write records and
-    techniques.json into a run folder.
+    """Measure every technique, or those in `names`, off and on with live requests.
+
+    The records and techniques.json go into a new run folder.
 
     `seeds` has one seed for each block, `num_requests` is the length of a block; defaults:
     `split_into_blocks`. Failed episodes are in `Effect.lost`. Raises InvalidInput for an unknown
@@ -147,8 +148,9 @@ def alternate_trials(
 
 
 def enable_techniques(scenario: Scenario, names: tuple[str, ...]) -> Scenario:
-    """The scenario with early exits and all codecs: its own if it lists any; if `names` are given,
-    only the codecs among them.
+    """The scenario with early exits and all codecs, which are its own if it lists any.
+
+    If `names` are given, only the codecs among them stay.
     """
     codecs = _choose_codecs(scenario)
     if names:

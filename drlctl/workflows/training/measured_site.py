@@ -1,5 +1,6 @@
-"""Fit a scenario to one model of a site: a scenario and a profile with which the simulator imitates
-the site's machines, links and load.
+"""Fit a scenario and a profile to one model of a site.
+
+With them, the simulator imitates the site's machines, links and load.
 
 `drlctl train`, `evaluate` and `profile` with --site begin with `fit_site_scenario`, which has these
 steps:
@@ -14,7 +15,7 @@ steps:
 5. Add the work of other models and devices as background load.
 
 A `Timeline` has the recorded requests of one device to one model. A `ProfiledScenario` is a
-scenario.
+scenario with its profile.
 """
 
 from __future__ import annotations
@@ -77,8 +78,9 @@ FEWEST_OF_DEVICE = 20
 STALE_S = 24 * 3600.0
 """A device does not count if its last request is so much older than that of another."""
 QUIET_FACTOR = 10
-"""A device whose requests are this many times rarer than usual counts only as load, because an
-episode gives all devices equally many.
+"""A device whose requests are this many times rarer than usual counts only as load.
+
+The reason is that an episode gives all devices equally many requests.
 """
 LARGEST_LOAD = 3.0
 """The load of others counts as at most this many times the capacity of the edge."""
@@ -117,8 +119,7 @@ class MeasuredSite(NamedTuple):
         ]
 
     def fit_bundle(self, bundle: Bundle) -> Bundle:
-        """Fit a bundle as a device would: keep the allowed choices, and follow the speeds of the
-        nodes.
+        """Fit a bundle as a device would: keep the allowed actions, and follow the nodes' speeds.
 
         Raises InvalidBundle.
         """
@@ -139,9 +140,7 @@ class MeasuredSite(NamedTuple):
 
     @property
     def live_profile(self) -> Profile:
-        """The profile for requests that carry the model's examples, which no application has to
-        prepare first.
-        """
+        """The profile for requests with the model's examples, which no application prepares."""
         profile = self.pair.profile
         base_s = min(profile.overheads.base_s, self.reference.overheads.base_s)
         profile = replace(profile, overheads=replace(profile.overheads, base_s=base_s))
@@ -215,17 +214,10 @@ def fit_site_scenario(
             name for name in device_names[:MAX_RECORDED_DEVICES] if _is_usable(site, name, notices)
         ]
         if not usable:
-            raise InvalidInput(
-                "; ".join(
-                    [
-                        (
-                            "no device can be measured: let a device and an edge join, and see"
-                            " `drlctl status`"
-                        ),
-                        *notices,
-                    ]
-                )
+            problem = (
+                "no device can be measured: let a device and an edge join, and see `drlctl status`"
             )
+            raise InvalidInput("; ".join([problem, *notices]))
         devices = [
             _probe(site, name, ProfiledScenario(scenario, reference), model_dir) for name in usable
         ]
@@ -299,7 +291,7 @@ def _choose_devices(recorded: Sequence[Timeline], notices: list[str]) -> list[Ti
     """The devices that are simulated; none if there are too few requests."""
 
     def has_choice(request: Recorded) -> bool:
-        """Whether the device could have offloaded: it reached an edge, and knew the speeds of both."""
+        """Whether the device could have offloaded: it reached an edge, and knew both speeds."""
         return (
             request.observation.nodes[1].reachable and {"device", "edge"} <= request.speeds.keys()
         )
@@ -324,9 +316,8 @@ def _is_usable(site: Path, device: str, notices: list[str]) -> bool:
     If not, `notices` gets the reason.
     """
     try:
-        if {"device", "edge"} <= read_reported_speeds(
-            ask_status(site, device).telemetry, ""
-        ).keys():
+        speeds = read_reported_speeds(ask_status(site, device).telemetry, "")
+        if {"device", "edge"} <= speeds.keys():
             return True
         notices.append(f"left out: device {device} reaches no edge")
     except SystemFailure as exc:
@@ -371,15 +362,8 @@ def _probe(site: Path, name: str, described: ProfiledScenario, model_dir: Path) 
         decisions = [decision for decision in decisions if decision.cuts[0] == 0]
 
     requests = []
-    with contextlib.closing(
-        SiteDevice(
-            site,
-            name,
-            ProfiledScenario(replace(scenario, workload=light), reference),
-            model_dir,
-            decisions,
-        )
-    ) as device:
+    pair = ProfiledScenario(replace(scenario, workload=light), reference)
+    with contextlib.closing(SiteDevice(site, name, pair, model_dir, decisions)) as device:
         for decision in decisions:
             began_at_s = time.time()
             episode = run_episode(device, Static("probe", decision), 0)
@@ -449,8 +433,7 @@ def _describe(
 
 
 def tune_heuristic(name: str, site: Path, model: str) -> str:
-    """Tune a rule in the scenario of a site's model, and return the text by which a release names
-    it.
+    """Tune a heuristic for a site's model, and return the text by which a release names it.
 
     Raises as `fit_site_scenario`.
     """

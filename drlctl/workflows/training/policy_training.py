@@ -1,5 +1,4 @@
-"""Train a policy with one seed or several, as `drlctl train` does, and manage the folders of the
-results.
+"""Train a policy with one seed or several, as `drlctl train` does, and manage the results.
 
 `train_seeds` makes a `Part` of each seed: a name, the `Training` and a folder. `spread` runs
 `train_part` for each, on this host or, if `ray` has the address of a Ray cluster, there.

@@ -1,5 +1,6 @@
-"""Decide whether `drlctl train --site` offers its new policy for a release: it must clearly cost
-less than the policy in use.
+"""Decide whether `drlctl train --site` offers its new policy for a release.
+
+The new policy must clearly cost less than the one in use.
 
 Both policies run on the same new simulated episodes: first with the site's recorded links and
 loads, then with varied ones.
@@ -50,16 +51,16 @@ def may_offer(site: MeasuredSite, path: Path) -> bool:
     in_use: Heuristic | BundlePolicy = BundlePolicy(released)
     if policy_spec := site.policy.policy_spec:
         if factory := find_heuristic(policy_spec):
-            rule = factory(build_cost_model(profile, scenario), released.manifest.cost_model)
+            heuristic = factory(build_cost_model(profile, scenario), released.manifest.cost_model)
         else:
-            rule = None
-        if not isinstance(rule, Heuristic):
+            heuristic = None
+        if not isinstance(heuristic, Heuristic):
             note(
                 f"the site runs {policy_spec}; only `drlctl evaluate --site` and a release's canary"
                 " can compare with that"
             )
             return True
-        in_use = rule
+        in_use = heuristic
 
     policies = BundlePolicy(offered), in_use
     decisions = tuple(
@@ -70,27 +71,24 @@ def may_offer(site: MeasuredSite, path: Path) -> bool:
     )
     recorded = HeldOut(scenario, profile, decisions, num_episodes, first_seed=FIRST_SEED)
     is_better = True
-    for name, profiled in {
+    comparisons = {
         "on the recorded traffic": recorded,
         "with other links and loads": recorded.make_varied(),
-    }.items():
-        new, old = map(profiled.evaluate_policy, policies)
+    }
+    for name, episodes in comparisons.items():
+        new, old = map(episodes.evaluate_policy, policies)
         note(
             f"{name}, the trained policy costs {new.mean():.4f}, and the one in use"
             f" {old.mean():.4f}"
         )
         is_better &= (
-            is_clearly_less(new, old) if profiled is recorded else not is_clearly_less(old, new)
+            is_clearly_less(new, old) if episodes is recorded else not is_clearly_less(old, new)
         )
 
     if not is_better and trained.manifest.tau_network is not None and not policy_spec:
         note("the bundle keeps the released network for requests, and has the new one for tau")
         merged = site.policy.bundle.take_tau_network(trained)
-        save_bundle(
-            replace(
-                merged, manifest=replace(merged.manifest, provenance=trained.manifest.provenance)
-            ),
-            path,
-        )
+        manifest = replace(merged.manifest, provenance=trained.manifest.provenance)
+        save_bundle(replace(merged, manifest=manifest), path)
         return True
     return is_better

@@ -15,7 +15,7 @@ from tests.support.live.cli import RunHere
 
 def test_values_take_units() -> None:
     settings = [
-        *list_goal_settings("300ms", "99.9%", "1.5 GB", "2Wh", False),
+        *list_goal_settings("300ms", "99.9%", "1.5 GB", "2Wh", degrade=False),
         "goals.period_s=7d",
         "name=5g",
     ]
