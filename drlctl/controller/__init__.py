@@ -1,3 +1,1 @@
-"""The controller of a site: it follows the reports of the nodes, rolls releases out, and serves the
-dashboard.
-"""
+"""A site's controller, which follows the nodes, rolls releases out and serves the dashboard."""

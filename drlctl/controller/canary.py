@@ -1,5 +1,6 @@
-"""The canary that a candidate must pass: it takes turns with the release in use, and the costs of
-neighbouring turns are compared.
+"""The canary that a candidate release must pass.
+
+The candidate takes turns with the release in use, and the costs of neighbouring turns are compared.
 
 In a turn, one of the two releases decides. A round has ROUND_TURNS turns, and the candidate has one
 of them. The Supervisor advances the canary, and sends the present turn to the devices. All devices
@@ -44,15 +45,12 @@ NO_MODEL = ""
 LONGEST_TURN_S = 4.0
 """After this time a turn ends if it has had any request, so that slow devices do not hold it up."""
 GATHER_S = 2.0
-"""Time without a verdict after the start, in which devices connect to a controller that has just
-started.
+"""Time without a verdict after the start, in which devices connect to the new controller.
 
 They try four times a second.
 """
 MAX_MISSES = 3
-"""A request counts at most as much as so many misses, so that one odd request cannot outweigh all
-others.
-"""
+"""A request counts as at most this many misses, so that an odd one cannot outweigh all others."""
 MAX_COST = 1e12
 """The limit on a request's cost if misses cost nothing. It keeps sums finite."""
 
@@ -84,7 +82,7 @@ class Canary:
     """
 
     def __init__(self, miss_cost: float, state: CanaryState | None = None) -> None:
-        """`miss_cost`: the cost of a request without a reply.
+        """`miss_cost`: the cost of a request without a response.
 
         `state`: the state of an earlier Canary, which this one continues.
         """
@@ -147,17 +145,15 @@ class Canary:
 
         cost = max(0.0, min(self._highest_cost, cost))  # in this order, NaN counts as the highest
         tries_candidate = is_candidates(turn)
-        (voter.unfinished.candidate if tries_candidate else voter.unfinished.present).add(
-            cost, has_failed=has_failed
-        )
+        totals = voter.unfinished.candidate if tries_candidate else voter.unfinished.present
+        totals.add(cost, has_failed=has_failed)
         voter.num_decided += tries_candidate and is_decided
         if voter.harm.add(turn, cost, is_candidates=tries_candidate, has_failed=has_failed):
-            voter.vote = Vote(
-                False,
-                "its requests fail"
-                if has_failed
-                else f"its requests cost more than {HARM_FACTOR:g} times as much",
-            )
+            if has_failed:
+                reason = "its requests fail"
+            else:
+                reason = f"its requests cost more than {HARM_FACTOR:g} times as much"
+            voter.vote = Vote(is_for=False, reason=reason)
 
     def advance(self, devices: Iterable[str], at_s: float) -> None:
         """Go on to the next turn or to the verdict if that is due.
@@ -201,8 +197,9 @@ class Canary:
             )
 
     def _is_turn_over(self) -> bool:
-        """Whether most devices have finished the turn, or it has lasted LONGEST_TURN_S and a device
-        has had a request or pauses.
+        """Whether most devices have finished the turn, or it has lasted long enough.
+
+        After LONGEST_TURN_S, it is enough that one device has had a request or pauses.
         """
         is_long = self.state.now_s - self.state.turn_began_at_s >= LONGEST_TURN_S
         is_tried = is_candidates(self.state.turn)
@@ -241,7 +238,7 @@ class Canary:
         if voter.vote is not None:
             return Vote(voter.vote.is_for, voter.vote.reason, is_final=True)
         if voter.num_reported >= LEFT_OUT_REQUESTS:
-            return Vote(False, "it could decide too few of the requests")
+            return Vote(is_for=False, reason="it could decide too few of the requests")
         return None
 
 
@@ -262,11 +259,11 @@ def find_majority(votes: list[Vote | None]) -> Vote | None:
     """
     in_favour = [vote for vote in votes if vote is not None and vote.is_for]
     against = [vote for vote in votes if vote is not None and not vote.is_for]
+    is_most_against = 2 * len(against) > len(votes)
+    is_half_finally_against = 2 * sum(vote.is_final for vote in against) >= len(votes)
     if 2 * len(in_favour) > len(votes):
         winners = in_favour
-    elif against and (
-        2 * len(against) > len(votes) or 2 * sum(vote.is_final for vote in against) >= len(votes)
-    ):
+    elif against and (is_most_against or is_half_finally_against):
         winners = against
     else:
         return None

@@ -1,5 +1,4 @@
-"""A candidate release during its rollout: the nodes fetch it, and then it has a canary if it needs
-one.
+"""A candidate release during its rollout: the nodes fetch it, and it may then have a canary.
 
 In a canary, the candidate and the present release take turns to decide. This module prices each
 request, and canary.py compares the costs. A release is a numbered set of model versions, policies
@@ -25,9 +24,7 @@ from drlctl.site.releases import RolloutMode
 from drlctl.site.site_config import parse_site_config
 
 NO_REQUESTS_S = 5.0
-"""After this time without a request from a device, a canary reports that it is waiting for that
-device.
-"""
+"""Time without a request from a device after which a canary reports that it waits for it."""
 FAILURES_OF_POLICY = ("no_decision", "bad_decision", "late_decision", "peer_lost")
 """The reasons for which the fallback replaces a decision.
 
@@ -91,8 +88,8 @@ class Candidate:
         self.name = f"release {self.number}"
         before = present.release.versions
         after = loaded.release.versions
-        # A named policy is a rule, class or agent that decides in place of the policy's network. A
-        # device may refuse to run it.
+        # A named policy is a heuristic, class or agent that decides in place of the policy's
+        # network. A device may refuse to run it.
         self.needs_fetching = not after.items() <= before.items() or any(
             policy.policy_spec for policy in loaded.policies.values()
         )
@@ -104,10 +101,9 @@ class Candidate:
         """
         for model, new in loaded.policies.items():
             old = present.policies.get(model)
-            if old is not None and (old.digest, before.get(model)) != (
-                new.digest,
-                after.get(model),
-            ):
+            if old is None:
+                continue
+            if old.digest != new.digest or before.get(model) != after.get(model):
                 self._tested[model] = RequestComparer(
                     replace(old.cost_model, objective=new.cost_model.objective)
                 )

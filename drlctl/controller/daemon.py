@@ -1,5 +1,6 @@
-"""The controller daemon: sockets, signals and HTTP around `Supervisor`, which reads the nodes'
-reports and chooses their release.
+"""The controller daemon: sockets, signals and HTTP around `Supervisor`.
+
+The Supervisor reads the nodes' reports and chooses their release.
 
 The daemon answers each report with a Rollout: the releases that the node should hold. It also lets
 machines join the site (`Registry`), and passes calls from this host on to devices (`Relay`).
@@ -92,8 +93,9 @@ CLOUD_SILENT_S = 2.0
 That is before an edge switches by itself, so edges and jobs agree.
 """
 MAX_KEPT_BYTES = 4096
-"""A report's observations are dropped if it has more bytes than this for each, so that they cannot
-fill the memory. 1,000 is usual.
+"""Most bytes of a report for each of its observations; 1,000 is usual.
+
+The observations of a larger report are dropped, so that they cannot fill the memory.
 """
 MAX_UNREAD = 16
 """Messages of a connection that wait in memory.
@@ -101,8 +103,9 @@ MAX_UNREAD = 16
 Further ones wait in TCP's buffers, and then at their sender.
 """
 STRANGER_BYTES = 24 << 20
-"""The budget of all peers that are not yet trusted. 1,000 devices that connect at once to a busy
-controller need half of it.
+"""The budget of all peers that are not yet trusted.
+
+1,000 devices that connect at once to a busy controller need half of it.
 """
 
 
@@ -110,8 +113,9 @@ class Daemon:
     """The controller of the site in a folder."""
 
     def __init__(self, site: Path) -> None:
-        """Raises InvalidConfig, InvalidBundle, InvalidProfile or InvalidRelease before anything is
-        bound.
+        """Read the site's folder, without binding any address yet.
+
+        Raises InvalidConfig, InvalidBundle, InvalidProfile or InvalidRelease.
         """
         members = read_members(site)
         self._site = site
@@ -136,12 +140,13 @@ class Daemon:
         """The rollout that was last sent to the nodes."""
         self._files = FileServer(self._source.folder.store, self._waker.wake)
         self._is_stopping = False
-        self._started_at_s = self._ticked_at_s = self._checked_at_s = self._caught_up_at_s = (
-            time.monotonic()
-        )
-        """The daemon's start, the loop's last iteration, the last `_check`, and the last iteration
-        that left no message unread.
-        """
+        self._started_at_s = time.monotonic()
+        self._ticked_at_s = self._started_at_s
+        """The time of the loop's last iteration."""
+        self._checked_at_s = self._started_at_s
+        """The time of the last `_check`."""
+        self._caught_up_at_s = self._started_at_s
+        """The time of the last iteration that left no message unread."""
 
     def run(
         self, announce: Callable[[dict[str, object]], None], *, exit_with_parent: bool = False
@@ -161,13 +166,10 @@ class Daemon:
             stack.callback(self._recorder.close)
             page = make_page_routes(self._supervisor, self.ready, self._site)
             context = stack.enter_context(Context(str(self._keys)))
-            router = stack.enter_context(
-                contextlib.closing(
-                    context.open_router(
-                        self._listen, max_unread=MAX_UNREAD, stranger_bytes=STRANGER_BYTES
-                    )
-                )
+            router = context.open_router(
+                self._listen, max_unread=MAX_UNREAD, stranger_bytes=STRANGER_BYTES
             )
+            stack.enter_context(contextlib.closing(router))
             http = stack.enter_context(contextlib.closing(self._pages.serve(self, page)))
             self._page = _replace_wildcard(http.address)
             parent = Descriptor(0) if exit_with_parent else None
@@ -256,8 +258,9 @@ class Daemon:
         self._releases.save()
 
     def _follow_members(self, router: Router) -> None:
-        """Tell the machines of a site what has changed for them, forget the removed ones, and find
-        the problems of the others.
+        """Tell the machines of a site what has changed for them.
+
+        Also forget the removed machines, and find the problems of the others.
         """
         at_s = self._ticked_at_s
         loaded = self._supervisor.loaded
@@ -353,30 +356,40 @@ class Daemon:
             self._follow_members(router)
             self._send(router, peer, self._report(message.request_id))
         elif "peer" not in holder.roles:
-            self._refuse(
-                router,
-                peer,
-                message,
-                f"{holder.name} is no machine of this site, and may only ask for its status",
-            )
-        elif isinstance(message, DeviceReport) and not payload.specs:
-            is_large = len(frames[0]) > MAX_KEPT_BYTES * (1 + len(message.origins))
+            text = f"{holder.name} is no machine of this site, and may only ask for its status"
+            self._refuse(router, peer, message, text)
+        else:
+            self._answer_machine(router, sender, message, len(payload.specs), len(frames[0]))
+
+    def _answer_machine(
+        self, router: Router, sender: Sender, message: Message, num_tensors: int, num_bytes: int
+    ) -> None:
+        """Answer a report or a query that has passed the access control of `_answer`.
+
+        Args:
+            router: The socket for the reply.
+            sender: The machine that has sent the message.
+            message: The decoded message.
+            num_tensors: The number of tensors that came with it. A message with any is refused.
+            num_bytes: The size of the message's first frame.
+        """
+        peer = sender.connection
+        if num_tensors:
+            self._refuse_unexpected(router, peer, message, num_tensors)
+        elif isinstance(message, DeviceReport):
+            is_large = num_bytes > MAX_KEPT_BYTES * (1 + len(message.origins))
             self._read(sender, replace(message, origins=()) if is_large else message)
             self._answer_report(router, sender, message)
-        elif isinstance(message, NodeReport) and not payload.specs:
+        elif isinstance(message, NodeReport):
             self._supervisor.read_node(sender, message, self._ticked_at_s)
             self._answer_report(router, sender, message)
-        elif isinstance(message, ChunkQuery) and not payload.specs:
+        elif isinstance(message, ChunkQuery):
             self._registry.postpone_expiry(sender.device_id)  # a first download may take minutes
             self._files.ask(sender.device_id, peer, message)
-        elif isinstance(message, Ping) and not payload.specs:
+        elif isinstance(message, Ping):
             self._send(router, peer, Pong(sequence=message.sequence, nodes=()))
         else:
-            text = (
-                "a controller takes reports and queries without tensors, got"
-                f" {type(message).__name__} with {len(payload.specs)}"
-            )
-            self._refuse(router, peer, message, text)
+            self._refuse_unexpected(router, peer, message, num_tensors)
 
     def _answer_member(
         self, router: Router, holder: Holder, peer: bytes, query: JoinQuery | MembershipQuery
@@ -474,6 +487,16 @@ class Daemon:
         if request_id is not None:
             self._send(router, peer, Refused(request_id=request_id, message=text))
 
+    def _refuse_unexpected(
+        self, router: Router, peer: bytes, message: Message, num_tensors: int
+    ) -> None:
+        """Refuse a machine's message that has tensors, or is neither a report nor a query."""
+        text = (
+            "a controller takes reports and queries without tensors, got"
+            f" {type(message).__name__} with {num_tensors}"
+        )
+        self._refuse(router, peer, message, text)
+
     def _refuse_version(self, router: Router, sender: Sender, error: OtherVersion) -> None:
         self.metrics.malformed.inc()
         router.send(sender.connection, [NOTICE])
@@ -497,7 +520,7 @@ class Daemon:
 
 
 def _replace_wildcard(address: str) -> str:
-    """The address of a page, with this host's name in place of one that means all its interfaces."""
+    """The address of a page, with this host's name in place of a wildcard for all interfaces."""
     scheme, _, place = address.partition("://")
     if is_wildcard(address):
         return f"{scheme}://{platform.node()}:{place.rpartition(':')[2]}"

@@ -1,6 +1,4 @@
-"""The recent past of a controller, for its dashboard: the last requests, figures over time, and
-events.
-"""
+"""A controller's recent past, for its dashboard: the last requests, figures and events."""
 
 from __future__ import annotations
 
@@ -65,9 +63,7 @@ class Attainment(NamedTuple):
 
 
 class Point(msgspec.Struct, frozen=True, kw_only=True):
-    """A point of the timeline: the site's state, and the requests that were reported in the time
-    before it.
-    """
+    """A point of the timeline: the site's state, and the requests reported shortly before."""
 
     at_s: float
     rate_per_s: float
@@ -87,7 +83,7 @@ class Point(msgspec.Struct, frozen=True, kw_only=True):
     num_missed: int
     """Unlike `num_requests`, these two include overdue requests, and those in no report."""
     num_labelled: int
-    """Answers to requests that came with a label."""
+    """Responses to requests that came with a label."""
     num_wrong: int
     latencies_s: list[float]
     """p50 and p99 of the responses; empty if there are none."""
@@ -111,9 +107,7 @@ class FairLog(Generic[T]):
         self._numbers = itertools.count()
         self._by_device: dict[str, deque[tuple[int, T]]] = {}
         self._by_length: dict[int, dict[str, None]] = {}
-        """Number of entries -> the devices that have so many, in the order in which they came to
-        it.
-        """
+        """Number of entries -> the devices that have so many, in the order of reaching it."""
 
     def add(self, device: str, entry: T) -> None:
         """Keep an entry.
@@ -212,8 +206,9 @@ class History:
         self.events.add(device, Event(self.clock(), text))
 
     def list_recent(self) -> tuple[list[Request], float]:
-        """The requests of the last RECENT_S, or as many as are kept, the newest first; and the time
-        that they cover.
+        """The recent requests, the newest first, and the time that they cover.
+
+        They are those of the last RECENT_S, or as many of these as are kept.
         """
         now_s = self.clock()
         latest = self.latest.copy()
@@ -221,9 +216,10 @@ class History:
             recent_s = min(max(now_s - latest[0].at_s, 0.1), RECENT_S)
         else:
             recent_s = RECENT_S
-        return list(
-            itertools.takewhile(lambda request: now_s - request.at_s <= recent_s, reversed(latest))
-        ), recent_s
+        recent = itertools.takewhile(
+            lambda request: now_s - request.at_s <= recent_s, reversed(latest)
+        )
+        return list(recent), recent_s
 
     def extend_timeline(self, devices: Collection[ReportingDevice], loaded: LoadedRelease) -> None:
         """Add a point, if one is due and any device reports."""
@@ -236,14 +232,8 @@ class History:
 
     def find(self, number: str) -> Request | None:
         """The request with this decimal number, if it is still kept."""
-        return next(
-            (
-                request
-                for request in (*self.missed.list_entries(), *self.requests.list_entries())
-                if str(request.number) == number
-            ),
-            None,
-        )
+        kept = (*self.missed.list_entries(), *self.requests.list_entries())
+        return next((request for request in kept if str(request.number) == number), None)
 
 
 def compute_point(

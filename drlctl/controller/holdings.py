@@ -63,12 +63,12 @@ class Holdings:
 
         No release waits for them.
         """
-        self._started_at_s = self._awaited_since_s = self._most_ready_since_s = math.inf
-        """Since when the controller runs, the candidate is awaited, and all servers and most
-        devices hold it.
-
-        It is infinite until then.
-        """
+        self._started_at_s = math.inf
+        """Since when the controller runs. Like the next two times, it is infinite until then."""
+        self._awaited_since_s = math.inf
+        """Since when the candidate is awaited."""
+        self._most_ready_since_s = math.inf
+        """Since when all servers and most devices hold the candidate."""
 
     def read(
         self, node_id: str, connection: bytes, report: NodeReport, at_s: float, forget_at_s: float

@@ -1,7 +1,7 @@
 """The folder of recorded requests, from which `drlctl train --site` fits the simulator.
 
 requests/MODEL/DEVICE.jsonl    one line for each ended request: observation, speeds, decision and
-                               outcome; no inputs and no replies
+                               outcome; no inputs and no responses
 requests/MODEL/DEVICE.old      the lines before
 
 Each device has its own files for each model, and its own share of the write queue. So a busy device
@@ -54,7 +54,7 @@ class Recorded(msgspec.Struct, frozen=True, kw_only=True):
     memory_bytes: dict[Tier, int] = {}
     """The peak resident set size of their nodes."""
     reason: str = ""
-    """Why the policy or a rule decided, as in the metric `drlctl_decisions_total`."""
+    """Why the policy or a heuristic decided, as in the metric `drlctl_decisions_total`."""
     digest: str = ""
     """Digest of the policy that had the request."""
     ended: Ended
@@ -150,10 +150,10 @@ class Recorder:
 
 
 def _make_file_name(name: str) -> str:
-    """A safe and distinct file name for a device or a model, whose own name may have any
-    characters.
-    """
-    return f"{re.sub(r'[^A-Za-z0-9_-]', '_', name)[:40]}-{hashlib.sha256(name.encode()).hexdigest()[:8]}"
+    """A safe and distinct file name for a device or a model, whose name may have any characters."""
+    readable = re.sub(r"[^A-Za-z0-9_-]", "_", name)[:40]
+    digest = hashlib.sha256(name.encode()).hexdigest()[:8]
+    return f"{readable}-{digest}"
 
 
 def read_by_device(folder: Path, model: str, number: int) -> list[list[Recorded]]:

@@ -1,5 +1,6 @@
-"""Brings new releases from the disk to the supervisor, and its state back to the disk, so that a
-rollout survives a restart.
+"""Brings new releases from the disk to the supervisor, and its state back to the disk.
+
+The saved state lets a rollout survive a restart.
 
 An order is the operator's instruction to bring a release into use. Commands write it into the
 site's folder, each with a higher id. The supervisor is the part of the controller that rolls a
@@ -37,10 +38,10 @@ class ReleaseKeeper:
         self._source = source
         self._supervisor = supervisor
         self._thread = JobThread("releases", self._load, wake)
-        self._seen_id = self._taken_id = source.state.order_id
-        """The ids of the last order that was read, and of the last one that was passed to the
-        supervisor.
-        """
+        self._seen_id = source.state.order_id
+        """The id of the last order that was read."""
+        self._taken_id = source.state.order_id
+        """The id of the last order that was passed to the supervisor."""
         self._error = ""
         supervisor.restore(source.state)
         supervisor.limits = source.read_limits()

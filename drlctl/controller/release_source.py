@@ -1,5 +1,4 @@
-"""Loads the releases in a site's folder for the controller: the one to start with, and those that
-should come into use.
+"""Loads a site's releases for the controller: the one to start with, and those that are ordered.
 
 An order is the operator's instruction to bring a release into use, as `drlctl release` and
 `drlctl rollback` leave it in the folder. Releases are numbered, and the number 0 stands for none.
@@ -42,9 +41,7 @@ class ReleaseSource:
         with ExitStack() as stack:
             stack.enter_context(occupy(self.folder.path, f"another controller serves {site}"))
             self.state, self.first = self._start_site()
-            """The state of the rollout at the start, and the release that the controller starts
-            with.
-            """
+            """The state of the rollout at the start, and the release to start with."""
             self._stack = stack.pop_all()
 
     def close(self) -> None:
@@ -70,9 +67,8 @@ class ReleaseSource:
 
         # No release is in use yet, or it is damaged. Start with the one that was ordered last, or
         # else with the newest.
-        return RolloutState(order_id=order.id, earlier=state.earlier), self.load(
-            order.number or self.folder.numbers()[-1]
-        )
+        number = order.number or self.folder.numbers()[-1]
+        return RolloutState(order_id=order.id, earlier=state.earlier), self.load(number)
 
     # ------------------------------------------------------------ the operator
 
@@ -93,10 +89,8 @@ class ReleaseSource:
         They need only the release's signed document. Empty if that is unreadable.
         """
         try:
-            stored = self.folder.read(
-                self.folder.read_last_order().number or self.first.release.number,
-                Keyring(self._keys).read_signers(),
-            )
+            number = self.folder.read_last_order().number or self.first.release.number
+            stored = self.folder.read(number, Keyring(self._keys).read_signers())
             return msgspec.json.encode(read_limits(stored.release.site_config))
         except DrlctlError as exc:
             log.warning("the nodes keep their limits: %s", exc)

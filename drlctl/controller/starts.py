@@ -53,9 +53,7 @@ class Starts:
         self._release = report.release.present
 
     def find_problems(self, name: str, at_s: float) -> Iterator[Problem]:
-        """The problems of the machine with this name: a key that two machines use, and frequent
-        restarts.
-        """
+        """The problems of this machine: a key that two machines use, and frequent restarts."""
         if at_s - self._doubled_at_s < 2 * IDLE_PERIOD_S:
             yield blame(
                 "key",
@@ -63,9 +61,8 @@ class Starts:
                 f"runs on two machines with one key; run `drlctl remove {name}`, and give each a"
                 " new token",
             )
-        if (
-            number := sum(at_s - each_s < RESTARTS_S for each_s in self._restarted_at_s)
-        ) >= MAX_RESTARTS:
+        number = sum(at_s - each_s < RESTARTS_S for each_s in self._restarted_at_s)
+        if number >= MAX_RESTARTS:
             yield blame(
                 "restarts",
                 name,

@@ -1,6 +1,4 @@
-"""The summary of a controller's devices for `drlctl status`: totals, routes, and the worst
-problems.
-"""
+"""The summary of a controller's devices for `drlctl status`: totals, routes and problems."""
 
 from __future__ import annotations
 
@@ -35,6 +33,7 @@ def map_routes(supervisor: Supervisor, requests: Iterable[Request]) -> RouteMap:
 def add_devices(report: ControllerReport, supervisor: Supervisor, at_s: float) -> ControllerReport:
     """The report with the summary of the nodes added."""
     software = [(device.name, device.report.software) for device in supervisor.devices.values()]
+    other_software = [(name, version) for name, version in software if version != SOFTWARE_VERSION]
     routes = map_routes(supervisor, supervisor.history.list_recent()[0])
     own = (
         (device.name, node)
@@ -49,11 +48,7 @@ def add_devices(report: ControllerReport, supervisor: Supervisor, at_s: float) -
     return replace(
         report,
         problems=shorten_problems(supervisor.find_problems(at_s)),
-        device_software=dict(
-            [(name, version) for name, version in software if version != SOFTWARE_VERSION][
-                :REPORTED_DEVICES
-            ]
-        ),
+        device_software=dict(other_software[:REPORTED_DEVICES]),
         device_gaps=dict(gaps[:REPORTED_DEVICES]),
         num_with_gaps=len(gaps),
         rollout=supervisor.view,

@@ -1,15 +1,15 @@
-"""The controller's logic, without sockets: it reads the reports of the nodes, and chooses the
-release that they run.
+"""The controller's logic, without sockets: it reads the nodes' reports and chooses their release.
 
-    report --> canary, recorder, metrics, dashboard --> rollout: the release in use, a candidate, and whose turn it is
+    report --> canary, recorder, metrics, dashboard --> rollout: the release in use, a candidate,
+                                                        and whose turn it is
 
 The daemon passes reports to `read` and `read_node`, answers with `make_rollout`, and calls `tick`
 once a second. A release is a numbered set of model versions, policies and settings. A new one is
 called the candidate, and takes these steps:
     1. the operator orders it, as with `drlctl release` or `drlctl rollback`, and the ReleaseKeeper
        passes it to `offer`
-    2. the nodes fetch it, if it has new models or a named policy: a rule, class or agent in place
-       of a network (holdings.py)
+    2. the nodes fetch it, if it has new models or a named policy: a heuristic, class or agent in
+       place of a network (holdings.py)
     3. it has a canary against the release in use, if its mode asks for one (canary.py)
     4. it comes into use, or is rolled back or withdrawn
 
@@ -46,8 +46,10 @@ from drlctl.policy.model_policy import REFUSAL
 from drlctl.runtime.host.logs import log_state
 from drlctl.runtime.messages import (
     IDLE_PERIOD_S,
+    DecisionOrigin,
     DeviceReport,
     Drift,
+    Ended,
     NodeReport,
     Rollout,
     RolloutView,
@@ -63,22 +65,20 @@ MAX_DEVICES = 2000
 SILENT_S = 10.0
 """A device whose report is overdue by this time is forgotten."""
 MAX_LAG_S = 60.0
-"""Most extra time before a silent device is forgotten, while the controller is behind with reading
-the reports.
-"""
+"""Most extra time before a silent device is forgotten, while reports wait to be read."""
 MAX_NAMED = 3
 """Most nodes that a message lists by name."""
 STUCK_S = 300.0
-"""A candidate that has waited for so long is a problem, and so is a node that still lacks the
-release.
-"""
+"""After this time, a waiting candidate is a problem, and so is a node that lacks the release."""
 GUARDED_S = 900.0
-"""A release is rolled back if nodes crash with it (`Holdings.find_killed`) within this time after
-it came into use.
+"""Time after a release came into use in which it is rolled back if nodes crash with it.
+
+`Holdings.find_killed` finds those nodes.
 """
 FEW_DEVICES, ADVANCE_S = 64, 0.1
-"""With more than FEW_DEVICES devices, the steps of a rollout are at least ADVANCE_S apart, because
-each step looks at all devices.
+"""With more than FEW_DEVICES devices, the steps of a rollout are at least ADVANCE_S apart.
+
+The reason is that each step looks at all devices.
 """
 
 
@@ -116,17 +116,18 @@ class Supervisor:
         """When the controller last reached each of its limits."""
         self._advanced_at_s = -math.inf
         self._previous: LoadedRelease | None = None
-        """The release to return to if nodes crash with the one in use; None at first, and after a
-        rollback.
+        """The release to return to if nodes crash with the one in use.
+
+        It is None at first, and after a rollback.
         """
         self._has_failed = False
-        """Whether the last order has ended with a release that was damaged, or that nodes could not
-        run.
-        """
-        self._now_s = self._used_at_s = self._offered_at_s = time.monotonic()
-        """The times of the last tick, of the last change of the release in use, and of the last
-        `offer`.
-        """
+        """Whether the last order's release was damaged, or nodes could not run it."""
+        self._now_s = time.monotonic()
+        """The time of the last tick."""
+        self._used_at_s = self._now_s
+        """When the release in use last changed."""
+        self._offered_at_s = self._now_s
+        """The time of the last `offer`."""
         self._told: dict[tuple[str, str], str] = {}
         """Machine and topic of each problem in the log -> its sentence."""
         self._started = {"controller"}
@@ -166,9 +167,8 @@ class Supervisor:
     def _describe_progress(self, candidate: Candidate) -> str:
         if candidate.canary is None:
             late = [node.name for node in self.holdings.list_lacking(candidate.number)]
-            return f"{candidate.name} is being fetched" + (
-                f": waiting for {_join_names(late)}" if late else ""
-            )
+            waiting = f": waiting for {_join_names(late)}" if late else ""
+            return f"{candidate.name} is being fetched{waiting}"
 
         text = (
             f"{candidate.name} is in canary: {candidate.canary.num_rounds} of {NUM_PAIRS} to"
@@ -194,25 +194,16 @@ class Supervisor:
             if at_s - self.limited_at_s[limit] < TOLD_S:
                 problems.append(Problem("limit", "controller", f"{NOT_FOLLOWED}: {reason}"))
 
-        if (candidate := self._candidate) is not None and at_s - max(
-            self._offered_at_s, candidate.counted_at_s
-        ) > STUCK_S:
-            problems.append(
-                Problem(
-                    "release",
-                    "controller",
-                    f"{self._describe_progress(candidate)}; check them, or run `drlctl rollback`",
-                )
-            )
+        candidate = self._candidate
+        if candidate is not None and self._is_stuck(candidate, at_s):
+            text = f"{self._describe_progress(candidate)}; check them, or run `drlctl rollback`"
+            problems.append(Problem("release", "controller", text))
         elif self._has_failed:
-            problems.append(
-                Problem(
-                    "release",
-                    "controller",
-                    f"{self._last_verdict}; fix that and run `drlctl release`, or drop it, with"
-                    " any new limits, by `drlctl rollback`",
-                )
+            text = (
+                f"{self._last_verdict}; fix that and run `drlctl release`, or drop it, with"
+                " any new limits, by `drlctl rollback`"
             )
+            problems.append(Problem("release", "controller", text))
 
         warnings = [policy.warning for policy in self.loaded.policies.values()]
         problems += [Problem("fallback", "controller", text) for text in warnings if text]
@@ -229,15 +220,15 @@ class Supervisor:
                 and not report.release.error
                 and (is_starting or at_s - self._used_at_s > STUCK_S)
             ):
-                problems.append(
-                    blame(
-                        "release",
-                        name,
-                        f"does not yet run release {number}; if that lasts, check its link and its"
-                        " log",
-                    )
+                text = (
+                    f"does not yet run release {number}; if that lasts, check its link and its log"
                 )
+                problems.append(blame("release", name, text))
         return [*problems, *self._find_unreached(nodes)]
+
+    def _is_stuck(self, candidate: Candidate, at_s: float) -> bool:
+        """Whether STUCK_S have passed since the offer, and since the canary last had a request."""
+        return at_s - max(self._offered_at_s, candidate.counted_at_s) > STUCK_S
 
     def _find_unreached(self, nodes: Sequence[NodeReport]) -> list[Problem]:
         """A problem for each server that no device reaches.
@@ -251,9 +242,8 @@ class Supervisor:
 
         # Nothing follows if no device reports a route, if the reports may be cut short, or if
         # devices are bound to certain edges.
-        if not 0 < len(reached) < MAX_EDGES / 2 or any(
-            group.edges for group in topology.devices.values()
-        ):
+        are_bound = any(group.edges for group in topology.devices.values())
+        if not 0 < len(reached) < MAX_EDGES / 2 or are_bound:
             return []
 
         servers = [
@@ -362,9 +352,8 @@ class Supervisor:
             self._candidate.find_silent([device.name for device in self.devices.values()], at_s)
 
         for device_id, device in list(self.devices.items()):
-            if read_until_s - device.heard_at_s > SILENT_S + (
-                IDLE_PERIOD_S if device.report.is_idle else 0.0
-            ):
+            pause_s = IDLE_PERIOD_S if device.report.is_idle else 0.0
+            if read_until_s - device.heard_at_s > SILENT_S + pause_s:
                 del self.devices[device_id]
 
         self._withdraw_crashing_release()
@@ -404,9 +393,9 @@ class Supervisor:
 
         While it is being fetched, it fails if half of the devices refuse its named policy.
         """
-        if (candidate := self._candidate) is None or (
-            len(self.devices) > FEW_DEVICES and at_s - self._advanced_at_s < ADVANCE_S
-        ):
+        candidate = self._candidate
+        is_too_soon = len(self.devices) > FEW_DEVICES and at_s - self._advanced_at_s < ADVANCE_S
+        if candidate is None or is_too_soon:
             return
 
         self._advanced_at_s = at_s
@@ -434,8 +423,7 @@ class Supervisor:
                 )
 
     def _count_requests(self, device: ReportingDevice) -> None:
-        """Pass the ended requests of a device's report to the canary, the metrics, the dashboard
-        and the recorder.
+        """Pass a report's ended requests to the canary, metrics, dashboard and recorder.
 
         A request's origin says how it got its decision: the observation, the policy and the reason.
         Requests without one, such as those that came with a decision, count only for the cost
@@ -443,61 +431,80 @@ class Supervisor:
         """
         report = device.report
         origins = report.origins_by_id
-        candidate = self._candidate
         recorded: list[Recorded] = []
         for ended in report.ended:
             origin = origins.get(ended.request_id)
-            loaded = self.loaded
-            if candidate is not None and origin is not None:
-                candidate.count(device.name, ended, origin, device.heard_at_s)
-                if candidate.loaded.find_policy(origin):
-                    loaded = candidate.loaded
-
-            # A request without a decision, or for an unknown model, is priced as one for the first
-            # model.
-            comparer = loaded.comparers.get(ended.decision.model if ended.decision else "") or next(
-                iter(loaded.comparers.values())
-            )
-            cost = comparer.compute_cost(ended)
-            shown_cost = (
-                cost if ended.correct is None else comparer.compute_cost(ended, by_label=True)
-            )
-            self._metrics.cost.observe(shown_cost)
             if origin is None:
+                _, shown_cost = self._measure_cost(ended, self.loaded)
                 self.history.add(device.name, ended, shown_cost)
                 continue
-            if ended.decision is not None:
-                self._metrics.decisions.labels(ended.decided_by, origin.reason).inc()
 
-            observation = origin.observation
-            speeds = read_reported_speeds(report.nodes, observation.version)
-            policy = loaded.find_policy(origin)
-            self.history.add(
-                device.name,
-                ended,
-                shown_cost,
-                origin,
-                policy and DecisionBasis(policy, speeds, report.drift),
-            )
-            in_use = self.loaded.policies.get(observation.model)
-            if in_use is not None and in_use.cost_model.fits_version(observation.version):
-                recorded.append(
-                    Recorded(
-                        at_s=time.time() - origin.age_s,
-                        device=device.name,
-                        observation=observation,
-                        speeds=speeds,
-                        memory_bytes={node.tier: node.memory_bytes for node in report.nodes},
-                        reason=origin.reason,
-                        digest=origin.digest,
-                        ended=ended,
-                        cost=cost,
-                        num_omitted=0 if recorded else report.num_omitted,
-                    )
-                )
+            record = self._count_observed_request(device, ended, origin)
+            if record is not None:
+                recorded.append(record)
 
+        if recorded:  # the requests that the device has omitted came before the first one
+            recorded[0] = replace(recorded[0], num_omitted=report.num_omitted)
         if self._recorder is not None:
             self._recorder.add(recorded)
+
+    def _count_observed_request(
+        self, device: ReportingDevice, ended: Ended, origin: DecisionOrigin
+    ) -> Recorded | None:
+        """Pass a request that has an origin to the canary, the metrics and the dashboard.
+
+        Returns:
+            Its entry for the recorder; None unless the policy in use fits its model's version.
+        """
+        loaded = self.loaded  # the release whose policy was asked
+        candidate = self._candidate
+        if candidate is not None:
+            candidate.count(device.name, ended, origin, device.heard_at_s)
+            if candidate.loaded.find_policy(origin):
+                loaded = candidate.loaded
+
+        cost, shown_cost = self._measure_cost(ended, loaded)
+        if ended.decision is not None:
+            self._metrics.decisions.labels(ended.decided_by, origin.reason).inc()
+
+        report = device.report
+        observation = origin.observation
+        speeds = read_reported_speeds(report.nodes, observation.version)
+        policy = loaded.find_policy(origin)
+        basis = None if policy is None else DecisionBasis(policy, speeds, report.drift)
+        self.history.add(device.name, ended, shown_cost, origin, basis)
+
+        in_use = self.loaded.policies.get(observation.model)
+        if in_use is None or not in_use.cost_model.fits_version(observation.version):
+            return None
+        return Recorded(
+            at_s=time.time() - origin.age_s,
+            device=device.name,
+            observation=observation,
+            speeds=speeds,
+            memory_bytes={node.tier: node.memory_bytes for node in report.nodes},
+            reason=origin.reason,
+            digest=origin.digest,
+            ended=ended,
+            cost=cost,
+        )
+
+    def _measure_cost(self, ended: Ended, loaded: LoadedRelease) -> tuple[float, float]:
+        """Price a request with a release's cost model, and add it to the cost metric.
+
+        Returns:
+            The cost without regard to a label, and the cost that the metric and the dashboard
+            show. The second uses the request's label, if it has one.
+        """
+        model = ended.decision.model if ended.decision else ""
+        comparer = loaded.comparers.get(model)
+        if comparer is None:  # without a decision, or for an unknown model, use the first model
+            comparer = next(iter(loaded.comparers.values()))
+
+        cost = comparer.compute_cost(ended)
+        shown_cost = cost if ended.correct is None else comparer.compute_cost(ended, by_label=True)
+        self._metrics.cost.observe(shown_cost)
+        return cost, shown_cost
 
     # ------------------------------------------------------------ changing the release
 
@@ -506,7 +513,7 @@ class Supervisor:
     ) -> None:
         """Bring a release into use, in place of any other candidate.
 
-        `trial`: from before a restart.
+        `canary` is the state of its canary from before a restart.
         """
         candidate = Candidate(loaded, self.loaded, mode, canary)
         self._withdraw()
@@ -613,6 +620,7 @@ class Supervisor:
 
 
 def _join_names(names: Sequence[str]) -> str:
-    return ", ".join(names[:MAX_NAMED]) + (
-        f" and {len(names) - MAX_NAMED} more" if len(names) > MAX_NAMED else ""
-    )
+    named = ", ".join(names[:MAX_NAMED])
+    if len(names) <= MAX_NAMED:
+        return named
+    return f"{named} and {len(names) - MAX_NAMED} more"

@@ -44,16 +44,16 @@ T_999 = 4.025
 It is so high because the test is repeated after each pair.
 """
 EARLY_PAIRS, EARLY_TOLERANCE = 3, 0.5
-"""From EARLY_PAIRS pairs on, a device votes against a candidate whose cost is clearly higher by
-more than the share EARLY_TOLERANCE.
+"""From EARLY_PAIRS pairs on, a device may vote against a candidate.
+
+It does so if the candidate's cost is clearly higher by more than the share EARLY_TOLERANCE.
 """
 LEFT_OUT_REQUESTS = 200
-"""A device that has had this many requests, and could not measure the candidate with them, votes
-against it.
-"""
+"""A device votes against a candidate that it could not measure with this many requests."""
 HARM_REQUESTS, HARM_FACTOR = 5, 3.0
-"""HARM_REQUESTS requests in a row are harm if each fails, or costs more than HARM_FACTOR times the
-present policy's mean.
+"""HARM_REQUESTS bad requests in a row are harm.
+
+A request is bad if it fails, or costs more than HARM_FACTOR times the present policy's mean.
 """
 
 
@@ -110,9 +110,7 @@ class HarmWatch(msgspec.Struct):
 
     @property
     def needs_pause(self) -> bool:
-        """Whether the candidate must wait until the present policy has shown that the device is
-        well.
-        """
+        """Whether the candidate must wait until the present policy has done well again."""
         return self.suspect_turn is not None and not self.has_recovered
 
     def add(self, turn: int, cost: float, *, is_candidates: bool, has_failed: bool) -> bool:
@@ -178,9 +176,9 @@ class Voter(msgspec.Struct, kw_only=True):
             self.vote = compute_vote(self.pairs, at_s)
         elif self.num_reported >= LEFT_OUT_REQUESTS:
             self.vote = Vote(
-                False,
-                "its policy fails, is too slow, or chooses what is not allowed; the log of the"
-                " device says which",
+                is_for=False,
+                reason="its policy fails, is too slow, or chooses what is not allowed; the log of"
+                " the device says which",
             )
 
         self.unfinished = TurnPair()
@@ -200,7 +198,7 @@ def compute_vote(pairs: Sequence[TurnPair], at_s: float = 0.0) -> Vote | None:
     present, candidate, error = _compare_means(costs)
     reason = f"its measured cost is {candidate:.3f} against {present:.3f}"
     if candidate > present * (1 + EARLY_TOLERANCE) + T_999 * error:
-        return Vote(False, reason)
+        return Vote(is_for=False, reason=reason)
     if len(pairs) < NUM_PAIRS:
         return None
 
@@ -211,7 +209,8 @@ def compute_vote(pairs: Sequence[TurnPair], at_s: float = 0.0) -> Vote | None:
         ]
     )
     if now_failed > failed + T_999 * failed_error:
-        return Vote(False, f"{now_failed:.1%} of its requests fail, against {failed:.1%}", is_final)
+        reason = f"{now_failed:.1%} of its requests fail, against {failed:.1%}"
+        return Vote(is_for=False, reason=reason, is_final=is_final)
 
     is_for = candidate <= present * (1 + TOLERANCE)
     # A vote for the candidate must rule out a cost that is higher by twice the tolerance. A vote

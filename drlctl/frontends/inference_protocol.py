@@ -1,5 +1,6 @@
-"""The bodies of the Open Inference Protocol (KServe V2 over REST), with Triton's extensions for
-binary tensors and classification.
+"""The bodies of the Open Inference Protocol (KServe V2 over REST).
+
+Triton's extensions for binary tensors and classification are supported.
 
 This module only converts, and http/api.py serves the requests. `read_request` turns a body into the
 input for drlctl's client, and `encode_outputs` turns the response's tensors into the parts of a
@@ -21,7 +22,7 @@ import base64
 import json
 import math
 import re
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from typing import Annotated, Any, Literal, NamedTuple
 
 import msgspec
@@ -144,7 +145,7 @@ def describe_config(manifest: Manifest) -> dict[str, object]:
 
 
 def _takes_batches(manifest: Manifest) -> bool:
-    """Whether all tensors have a free first axis, which is how Triton decides it for an ONNX file."""
+    """Whether all tensors have a free first axis, as Triton decides it for an ONNX file."""
     return all(
         tensor.shape and tensor.shape[0] is None
         for tensor in (*manifest.own_inputs, *manifest.output_types)
@@ -162,13 +163,34 @@ def read_request(
     `binary`: what follows the JSON. Raises InvalidInput.
     """
     request = _decode(_quote_not_finite(bytes(text)), InferenceRequest, "the request")
+    _check_outputs(request, manifest)
+    names = [given.name for given in request.inputs]
+    _check_input_names(names, manifest)
+
+    may_be_file = takes_files(manifest)
+    inputs: dict[str, Any] = {}
+    for given in request.inputs:
+        own_binary, binary = _take_binary_data(given, binary)
+        inputs[given.name] = _read_input(given, own_binary, may_be_file=may_be_file)
+    if binary:
+        raise InvalidInput(f"the body has {len(binary)} bytes more than its inputs")
+
+    if len(inputs) > 1:
+        return request, inputs
+    return request, inputs[names[0]]
+
+
+def _check_outputs(request: InferenceRequest, manifest: Manifest) -> None:
+    """Raise InvalidInput if the request wants an unknown output, or one in shared memory."""
     for wanted in request.outputs or ():
         if wanted.name not in manifest.output_names:
             raise InvalidInput(describe_unknown_name("output", wanted.name, manifest.output_names))
         if wanted.parameters is not None and wanted.parameters.shared_memory_region:
             raise InvalidInput("shared memory is not supported; ask for binary outputs")
 
-    names = [given.name for given in request.inputs]
+
+def _check_input_names(names: list[str], manifest: Manifest) -> None:
+    """Raise InvalidInput unless these are the model's inputs, or the fields of its texts."""
     is_only_input = len(names) == len(manifest.input_names) == 1  # it may have any name
     are_texts = manifest.text is not None and tuple(sorted(names)) == TEXT_FIELDS[: len(names)]
     if not (is_only_input or are_texts) and sorted(names) != sorted(manifest.input_names):
@@ -177,22 +199,22 @@ def read_request(
             f" {', '.join(names)}"
         )
 
-    inputs: dict[str, Any] = {}
-    for given in request.inputs:
-        size = given.parameters.binary_data_size if given.parameters is not None else None
-        if size is not None and size > len(binary):
-            raise InvalidInput(
-                f"input {given.name!r} has binary_data_size {size}, but only {len(binary)} bytes"
-                " are left in the body"
-            )
-        inputs[given.name] = _read_input(
-            given, binary[:size] if size is not None else None, takes_files(manifest)
-        )
-        binary = binary[size or 0 :]
 
-    if binary:
-        raise InvalidInput(f"the body has {len(binary)} bytes more than its inputs")
-    return request, inputs if len(inputs) > 1 else inputs[names[0]]
+def _take_binary_data(given: _Input, binary: memoryview) -> tuple[memoryview | None, memoryview]:
+    """Split the unread binary data into the part of this input and the rest.
+
+    The part is None for an input without `binary_data_size`. Raises InvalidInput.
+    """
+    size = given.parameters.binary_data_size if given.parameters is not None else None
+    if size is None:
+        return None, binary
+
+    if size > len(binary):
+        raise InvalidInput(
+            f"input {given.name!r} has binary_data_size {size}, but only {len(binary)} bytes"
+            " are left in the body"
+        )
+    return binary[:size], binary[size:]
 
 
 class _JsonKeys(msgspec.Struct, frozen=True):
@@ -223,9 +245,7 @@ def read_plain_texts(body: bytearray) -> dict[str, str] | None:
 
 
 def takes_files(manifest: Manifest) -> bool:
-    """Whether an input of the type BYTES is an image or sound file for this model, and no list of
-    texts.
-    """
+    """Whether this model reads an input of the type BYTES as an image or sound file, not texts."""
     return len(manifest.input_names) == 1 and (
         manifest.images is not None or manifest.sampling_rate_hz > 0
     )
@@ -244,7 +264,9 @@ def _quote_not_finite(text: bytes) -> bytes:
     return bytes(quoted + text[end:])
 
 
-def _read_input(given: _Input, binary: memoryview | None, may_be_file: bool) -> np.ndarray | bytes:
+def _read_input(
+    given: _Input, binary: memoryview | None, *, may_be_file: bool
+) -> np.ndarray | bytes:
     if given.datatype not in DATATYPES:
         raise InvalidInput(describe_unknown_name("datatype", given.datatype, DATATYPES))
     if (binary is None) == (not given.data):  # neither or both
@@ -322,11 +344,15 @@ def _read_json_numbers(given: _Input, dtype: np.dtype[Any]) -> np.ndarray:
     flat = b"[%b]" % bytes(given.data).translate(None, b"[]").strip(b", ")
     # Each number is an object at first.
     check_free_memory(f"input {given.name!r}", 40 * flat.count(b","))
-    values = _decode(
-        flat,
-        list[_Float] if dtype.kind == "f" else list[bool] if dtype.kind == "b" else list[int],
-        f"input {given.name!r}",
-    )
+    kind: object
+    if dtype.kind == "f":
+        kind = list[_Float]
+    elif dtype.kind == "b":
+        kind = list[bool]
+    else:
+        kind = list[int]
+
+    values = _decode(flat, kind, f"input {given.name!r}")
     with np.errstate(over="raise"):
         return np.array(values, dtype)
 
@@ -366,7 +392,7 @@ def _decode(text: bytes | memoryview | msgspec.Raw, kind: Any, what: str) -> Any
         raise InvalidInput(f"{what} does not follow the Open Inference Protocol: {exc}") from exc
 
 
-# ---------------------------------------------------------------- answers
+# ---------------------------------------------------------------- responses
 
 
 def encode_outputs(
@@ -376,29 +402,20 @@ def encode_outputs(
 
     Raises InvalidInput for a classification of texts.
     """
-    named = {wanted.name: wanted for wanted in (request and request.outputs) or ()}
-    all_binary = (
-        request is not None
-        and not named
-        and (request.parameters or {}).get("binary_data_output") is True
-    )
+    wanted_outputs: Iterable[_WantedOutput]
+    if request is not None and request.outputs:
+        wanted_outputs = {wanted.name: wanted for wanted in request.outputs}.values()
+        all_binary = False
+    else:
+        wanted_outputs = map(_WantedOutput, tensors)
+        all_binary = _wants_binary_outputs(request)
+
     encoded = EncodedOutputs([], [])
-    for wanted in named.values() or map(_WantedOutput, tensors):
+    for wanted in wanted_outputs:
         parameters = wanted.parameters or _OutputParameters()
         tensor = tensors[wanted.name]
         if parameters.classification:
-            # `reading.outputs[0]` is the index of the output with the classes' scores. A binary
-            # classifier has one score for two classes.
-            reading = manifest.reading
-            has_classes = wanted.name == manifest.output_names[reading.outputs[0]]
-            if reading.is_binary and has_classes:
-                tensor = reading.expand_scores(tensor.reshape(-1, 1))
-            tensor = _format_top_classes(
-                tensor,
-                parameters.classification,
-                manifest.classes if has_classes else (),
-                _takes_batches(manifest),
-            )
+            tensor = _classify(tensor, wanted.name, parameters.classification, manifest)
 
         datatype = BYTES if tensor.dtype.kind == "U" else DATATYPE_NAMES[tensor.dtype.name]
         described: dict[str, object] = {
@@ -409,17 +426,44 @@ def encode_outputs(
         if all_binary or parameters.binary_data:
             encoded.binary.append(_to_binary(tensor))
             described["parameters"] = {"binary_data_size": len(encoded.binary[-1])}
-        elif request is not None and tensor.dtype.kind == "f" and not np.isfinite(tensor).all():
-            # NaN and Infinity, as from Triton.
-            described["data"] = msgspec.Raw(json.dumps(tensor.reshape(-1).tolist()))
         else:
-            described["data"] = tensor.reshape(-1).tolist()
+            described["data"] = _to_json_data(tensor, as_triton=request is not None)
         encoded.described.append(described)
     return encoded
 
 
+def _wants_binary_outputs(request: InferenceRequest | None) -> bool:
+    """Whether the request sets Triton's parameter `binary_data_output`."""
+    if request is None or request.parameters is None:
+        return False
+    return request.parameters.get("binary_data_output") is True
+
+
+def _to_json_data(tensor: np.ndarray, *, as_triton: bool) -> object:
+    """A tensor's values as a flat list.
+
+    With `as_triton`, NaN and Infinity are written bare, as Triton writes them.
+    """
+    values = tensor.reshape(-1).tolist()
+    if as_triton and tensor.dtype.kind == "f" and not np.isfinite(tensor).all():
+        return msgspec.Raw(json.dumps(values))
+    return values
+
+
+def _classify(tensor: np.ndarray, name: str, count: int, manifest: Manifest) -> np.ndarray:
+    """The `count` largest values of the output `name`, as the texts of Triton's classification."""
+    reading = manifest.reading
+    scores_name = manifest.output_names[reading.outputs[0]]  # the output with the classes' scores
+    has_classes = name == scores_name
+    if reading.is_binary and has_classes:  # a binary classifier has one score for two classes
+        tensor = reading.expand_scores(tensor.reshape(-1, 1))
+
+    classes = manifest.classes if has_classes else ()
+    return _format_top_classes(tensor, count, classes, is_batch=_takes_batches(manifest))
+
+
 def _format_top_classes(
-    tensor: np.ndarray, count: int, classes: Sequence[str], is_batch: bool
+    tensor: np.ndarray, count: int, classes: Sequence[str], *, is_batch: bool
 ) -> np.ndarray:
     """The largest values as `value:index:name`, str [count]; [N, count] for a batch."""
     if tensor.dtype.kind == "U" or not tensor.size:

@@ -9,8 +9,9 @@ from drlctl.runtime.artifacts.reading import BOXES, CLASS, LABELS
 
 
 def report_findings(response: InferenceResponse, manifest: Manifest) -> dict[str, object]:
-    """The classes or objects, or the outputs of another kind of model, and the parts of the input
-    that the model did not get.
+    """What the model has found: classes or objects, or else its outputs.
+
+    The `notes` name the parts of the input that the model did not get.
     """
     if manifest.prediction_type in (CLASS, LABELS, BOXES):
         outputs = {}

@@ -35,8 +35,9 @@ SERVER_NAME = x509.Name.from_rfc4514_string("CN=drlctl")
 
 
 def load_certificate(keys: Path, hosts: Iterable[str], tls: ssl.SSLContext) -> None:
-    """Load into `tls` the certificate of the keyring in the folder `keys`, for the names `hosts`
-    and all addresses of this host.
+    """Load the certificate of the keyring in the folder `keys` into `tls`.
+
+    It is valid for the names `hosts`, and for all addresses of this host.
 
     An `http.pem` that is a link, or has another subject than SERVER_NAME, is the owner's and is
     used as it is. One without a readable certificate is replaced, and stays in `http.old` until the
@@ -74,9 +75,7 @@ def load_certificate(keys: Path, hosts: Iterable[str], tls: ssl.SSLContext) -> N
 
 
 def _may_stay(path: Path, signer: ec.EllipticCurvePrivateKey, names: set[x509.GeneralName]) -> bool:
-    """Whether the certificate is the owner's, or is intact, signed by `signer` and valid for all
-    `names`.
-    """
+    """Whether the certificate is the owner's, or intact, signed by `signer` and for all `names`."""
     try:
         server = x509.load_pem_x509_certificate(path.read_bytes())
         if server.subject != SERVER_NAME:
@@ -97,7 +96,15 @@ def _make_certificates(
     identifier = x509.SubjectKeyIdentifier.from_public_key(signer.public_key())
     issuer = x509.Name.from_rfc4514_string(f"CN=drlctl {identifier.digest.hex()[:12]}")
     only_signs_certificates = x509.KeyUsage(
-        False, False, False, False, False, True, False, False, False
+        digital_signature=False,
+        content_commitment=False,
+        key_encipherment=False,
+        data_encipherment=False,
+        key_agreement=False,
+        key_cert_sign=True,
+        crl_sign=False,
+        encipher_only=False,
+        decipher_only=False,
     )
     authority = (
         x509.CertificateBuilder(
@@ -120,9 +127,9 @@ def _make_certificates(
     )
     pem = serialization.Encoding.PEM
     secret = key.private_bytes(pem, serialization.PrivateFormat.PKCS8, serialization.NoEncryption())
-    return authority.sign(signer, hashes.SHA256()).public_bytes(pem), server.sign(
-        signer, hashes.SHA256()
-    ).public_bytes(pem) + secret
+    authority_pem = authority.sign(signer, hashes.SHA256()).public_bytes(pem)
+    server_pem = server.sign(signer, hashes.SHA256()).public_bytes(pem)
+    return authority_pem, server_pem + secret
 
 
 def _make_subject(host: str) -> x509.GeneralName:

@@ -1,5 +1,4 @@
-"""One HTTP/1.1 connection, with limits on headers, pipelined requests, unread bodies and unsent
-responses.
+"""One HTTP/1.1 connection, with limits on headers, pipelining, unread bodies and unsent responses.
 
 httptools parses the bytes and calls the `on_` methods. One task answers the connection's requests
 in order. The application gets each request once its headers are complete, so it can refuse one
@@ -46,12 +45,11 @@ MAX_PIPELINED = 16
 MAX_UNREAD_BYTES = 1 << 16
 """A connection stops reading while more bytes than this wait for the application."""
 MAX_UNSENT_BYTES = 128 << 20
-"""Most unsent bytes of responses on all connections together, not counting the connection with the
-newest response.
-"""
+"""Most unsent bytes of responses on all connections, except the one with the newest response."""
 MAX_CONNECTIONS = 400
-"""Beyond this number, a new connection ends an old one, so that silent clients neither use up files
-nor lock others out.
+"""Beyond this number, a new connection ends an old one.
+
+That way, silent clients neither use up files nor lock others out.
 """
 SLICE_BYTES = 1 << 14
 """The most bytes of a stranger that are parsed at once. The worst take about a millisecond."""
@@ -172,9 +170,7 @@ class HttpConnection(asyncio.Protocol):
         return max(strangers, key=lambda each: by_host[each._host])
 
     def connection_lost(self, exc: Exception | None) -> None:
-        """Cancel the request in progress, and break the reference cycles, so that the buffers are
-        freed at once.
-        """
+        """Cancel the request in progress, and break reference cycles to free buffers at once."""
         self._connections.discard(self)
         self._budget.withdraw(self._host, self._take_turn)
         self._deferred.clear()
@@ -245,11 +241,8 @@ class HttpConnection(asyncio.Protocol):
         try:
             self._parse(data)
         except (httptools.HttpParserError, httptools.HttpParserUpgrade):
-            self.close(
-                HttpResponse(
-                    b"The request is no valid HTTP/1.1, or its path or headers are too long.\n", 400
-                )
-            )
+            text = b"The request is no valid HTTP/1.1, or its path or headers are too long.\n"
+            self.close(HttpResponse(text, 400))
 
         if self._header_bytes > MAX_HEADER_BYTES:
             self.close(
@@ -290,8 +283,9 @@ class HttpConnection(asyncio.Protocol):
             self._parse(f"{head}\r\n".encode("latin-1") + data[upgrade.args[0] :])
 
     def pause_writing(self) -> None:
-        """Keep unsent responses within MAX_UNSENT_BYTES, by ending the other connections that have
-        the most.
+        """Keep unsent responses within MAX_UNSENT_BYTES.
+
+        To do so, it ends the other connections that have the most unsent bytes.
         """
         while sum(each._unsent_bytes for each in self._connections) > MAX_UNSENT_BYTES:
             max(self._connections, key=lambda each: each._unsent_bytes).abort()
@@ -492,6 +486,5 @@ def _encode(response: HttpResponse, *, keeps_alive: bool, with_body: bool) -> by
     if not isinstance(response.body, bytes):
         return f"{head}\r\n".encode()
 
-    return f"{head}content-length: {len(response.body)}\r\n\r\n".encode() + (
-        response.body if with_body else b""
-    )
+    head += f"content-length: {len(response.body)}\r\n\r\n"
+    return head.encode() + (response.body if with_body else b"")

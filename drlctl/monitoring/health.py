@@ -1,5 +1,6 @@
-"""The health of a site: a list of problems, which `drlctl status`, the dashboard and the metric
-`drlctl_problems` all show.
+"""The health of a site, as a list of problems.
+
+`drlctl status`, the dashboard and the metric `drlctl_problems` all show this list.
 
 This module finds the problems in one node's report. `Supervisor.find_problems` adds those that only
 a controller sees.
@@ -7,10 +8,10 @@ a controller sees.
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Sequence
 
 from drlctl.runtime.core.node_spec import describe_other_version
-from drlctl.runtime.messages import DeviceReport, NodeReport, StatusReport
+from drlctl.runtime.messages import DeviceReport, NodeReport, NodeTelemetry, StatusReport
 from drlctl.runtime.messages.health import PROBLEM_KINDS, UNREACHED, Problem, ProblemKind
 from drlctl.runtime.messages.route_map import SILENT
 
@@ -40,14 +41,10 @@ def judge_node(name: str, report: StatusReport | DeviceReport | NodeReport) -> I
             name,
             f"decides with its fallback, because {report.policy.failure}; release another policy",
         )
-    if report.infeasible_slo is not None:
-        yield Problem("goal", name, report.infeasible_slo.describe(name))
+    yield from _judge_goals(name, report)
 
-    for goal in report.goals:
-        if goal.state != "met":
-            yield Problem("goal", name, f"{goal.describe(name)}; see `drlctl evaluate --site`")
-
-    if drifts := [drift.describe() for drift in report.drift if drift.is_beyond_limit]:
+    drifts = [drift.describe() for drift in report.drift if drift.is_beyond_limit]
+    if drifts:
         yield blame(
             "drift",
             name,
@@ -61,14 +58,24 @@ def judge_node(name: str, report: StatusReport | DeviceReport | NodeReport) -> I
             yield blame("link", name, UNREACHED.format("controller"))
 
 
+def _judge_goals(name: str, report: StatusReport | DeviceReport) -> Iterator[Problem]:
+    """An SLO that the node cannot meet, and each goal that it does not meet."""
+    if report.infeasible_slo is not None:
+        yield Problem("goal", name, report.infeasible_slo.describe(name))
+
+    for goal in report.goals:
+        if goal.state != "met":
+            yield Problem("goal", name, f"{goal.describe(name)}; see `drlctl evaluate --site`")
+
+
 def _judge_links(name: str, report: StatusReport | DeviceReport) -> Iterator[Problem]:
+    """The upstream nodes that the node does not reach, or cannot use."""
     nodes = report.telemetry if isinstance(report, StatusReport) else report.nodes
     # `nodes` has the node itself, then the upstream tiers that it reaches. A link up from the last
     # of them leads to an unreached tier.
     if 0 < len(nodes) <= len(report.links):
-        yield blame(
-            "link", name, UNREACHED.format("edge" if nodes[-1].tier == "device" else "cloud")
-        )
+        unreached = "edge" if nodes[-1].tier == "device" else "cloud"
+        yield blame("link", name, UNREACHED.format(unreached))
 
     for route in report.routes:
         if route.state == SILENT and len(report.routes) > 1:  # the test above covers an only route
@@ -80,16 +87,19 @@ def _judge_links(name: str, report: StatusReport | DeviceReport) -> Iterator[Pro
                 f"does not use {route.edge}, which {route.state}; let both reach the controller",
             )
 
-    # An upstream tier is of no use for a model of which it lacks this node's version.
+    yield from _judge_versions(name, nodes)
+
+
+def _judge_versions(name: str, nodes: Sequence[NodeTelemetry]) -> Iterator[Problem]:
+    """The upstream tiers that are of no use for a model, because they lack this node's version.
+
+    `nodes` has the node itself, and then the upstream tiers that it reaches.
+    """
     for node in nodes[1:]:
         for model, version in nodes[0].versions.items():
             if model in node.versions and node.lacks(model, version):
-                yield blame(
-                    "release",
-                    name,
-                    f"does not use the {node.tier}:"
-                    f" {describe_other_version('it', model, node.versions[model], version)}",
-                )
+                reason = describe_other_version("it", model, node.versions[model], version)
+                yield blame("release", name, f"does not use the {node.tier}: {reason}")
 
 
 def group_problems(problems: Iterable[Problem]) -> dict[ProblemKind, list[Problem]]:
@@ -106,12 +116,6 @@ def shorten_problems(problems: Iterable[Problem]) -> tuple[Problem, ...]:
     for kind, group in group_problems(problems).items():
         shown += group[:MAX_OF_KIND]
         if rest := group[MAX_OF_KIND:]:
-            shown.append(
-                Problem(
-                    kind,
-                    "",
-                    f"and {len(rest)} more of the kind `{kind}`; /status of the controller lists"
-                    " all",
-                )
-            )
+            text = f"and {len(rest)} more of the kind `{kind}`; /status of the controller lists all"
+            shown.append(Problem(kind, "", text))
     return tuple(shown)

@@ -102,7 +102,9 @@ class PagesConfig(msgspec.Struct, frozen=True, kw_only=True):
         certificate = partial(
             load_certificate, self.keys, [*self.hosts, parse_host_port(self.address)[0]]
         )
-        return HttpStatus(self.address, health, read_token(self.keys), certificate, more, api)
+        return HttpStatus(
+            self.address, health, read_token(self.keys), certificate, more=more, api=api
+        )
 
 
 class HttpStatus:
@@ -114,6 +116,7 @@ class HttpStatus:
         health: Health,
         token: str = "",
         certificate: LoadCertificate | None = None,
+        *,
         more: Routes | None = None,
         api: Handler | None = None,
     ) -> None:
@@ -129,9 +132,9 @@ class HttpStatus:
         host, _ = parse_host_port(address)
         self._node: NodeLoop | None = None
         pages: Routes = {
-            "/livez": lambda _: _answer_probe(health.live(), "the main loop hangs"),
+            "/livez": lambda _: _answer_probe(health.live, "the main loop hangs"),
             "/readyz": lambda _: _answer_probe(
-                health.ready(), "starting, stopping, hanging or unable to compute"
+                health.ready, "starting, stopping, hanging or unable to compute"
             ),
             "/metrics": lambda _: self._render(health.exposition, METRICS),
             "/status": lambda _: self._render(
@@ -139,7 +142,7 @@ class HttpStatus:
             ),
             **(more or {}),
         }
-        self._server = HttpServer(address, _build_app(pages, token, host, api), certificate)
+        self._server = HttpServer(address, _App(pages, token, host, api).answer, certificate)
         self.address = self._server.address
 
     async def _render(self, make_body: Callable[[], bytes], media_type: str) -> HttpResponse:
@@ -171,11 +174,8 @@ def make_file_route(package: str, name: str, head: str = "") -> Handler:
 
     `head` is added to the head of a page.
     """
-    content = (
-        (resources.files(package) / name)
-        .read_bytes()
-        .replace(b"</head>", f"{head}</head>".encode())
-    )
+    original = (resources.files(package) / name).read_bytes()
+    content = original.replace(b"</head>", f"{head}</head>".encode())
     kind = name.partition(".")[2].replace("js", "javascript")
     return lambda _: HttpResponse(
         content, headers=PAGE_HEADERS, media_type=f"text/{kind}; charset=utf-8"
@@ -206,46 +206,72 @@ def _make_text_error(
     return HttpResponse(f"{text}\n".encode(), status, headers=headers or {})
 
 
-def _build_app(pages: Routes, token: str, host: str, api: Handler | None) -> Handler:
-    own_names = ("localhost", host.lower(), socket.gethostname().lower())
+class _App:
+    """Routes the requests of a server, and checks that their senders have access."""
 
-    def answer(request: HttpRequest) -> HttpResponse | Awaitable[HttpResponse]:
+    def __init__(self, pages: Routes, token: str, host: str, api: Handler | None) -> None:
+        self._pages = pages
+        self._token = token
+        self._api = api
+        self._own_names = ("localhost", host.lower(), socket.gethostname().lower())
+
+    def answer(self, request: HttpRequest) -> HttpResponse | Awaitable[HttpResponse]:
+        """The response of the request's route, or an error.
+
+        A connection is trusted once one of its requests has passed the access checks.
+        """
         path = request.path
-        is_api = api is not None and (path == "/v2" or path.startswith("/v2/"))
-        route, error = (api, make_api_error) if is_api else (pages.get(path), _make_text_error)
+        is_api = self._api is not None and (path == "/v2" or path.startswith("/v2/"))
+        route = self._api if is_api else self._pages.get(path)
         if route is None:
-            return error(404, f"pages: {', '.join([*pages, *(['/v2'] if api else [])])}")
+            return _make_text_error(404, f"pages: {', '.join(self._list_paths())}")
 
         methods = ("POST",) if path == CONTROLS else ("GET", "HEAD")
         if not is_api and request.method not in methods:
-            return error(
+            return _make_text_error(
                 405, f"expected {methods[0]}, got {request.method}", {"Allow": ", ".join(methods)}
             )
         if path in PUBLIC:
             return route(request)
+
+        refusal = self._find_refusal(request, is_api=is_api)
+        if refusal is not None:
+            return refusal
+
+        if not request.connection.is_trusted:
+            request.connection.trust()
+        return route(request)
+
+    def _list_paths(self) -> list[str]:
+        if self._api is None:
+            return list(self._pages)
+        return [*self._pages, "/v2"]
+
+    def _find_refusal(self, request: HttpRequest, *, is_api: bool) -> HttpResponse | None:
+        """The error for a request with a wrong token, host or origin; None if it may pass."""
+        error = make_api_error if is_api else _make_text_error
+        token = self._token
         if token and not hmac.compare_digest(_read_given_token(request), token.encode()):
             # For "Basic", a browser asks its user for a password. Programs read /metrics and
             # /status.
-            asks_browser = not is_api and path not in ("/metrics", "/status")
+            asks_browser = not is_api and request.path not in ("/metrics", "/status")
             headers = {"WWW-Authenticate": 'Basic realm="drlctl"' if asks_browser else "Bearer"}
             return error(
                 401,
                 "this page needs the token in keys/http.token in the folder of the site or machine",
                 headers,
             )
-        if not token and not _names_this_host(request.headers.get("host", ""), own_names):
+
+        if not token and not _names_this_host(request.headers.get("host", ""), self._own_names):
             return error(
                 421,
                 "without keys, use an IP address, localhost, this host's name or the name in"
                 " --http",
             )
-        if (is_api or path == CONTROLS) and _is_from_another_site(request):
-            return error(403, "a web page of another origin may not send requests")
-        if not request.connection.is_trusted:
-            request.connection.trust()
-        return route(request)
 
-    return answer
+        if (is_api or request.path == CONTROLS) and _is_from_another_site(request):
+            return error(403, "a web page of another origin may not send requests")
+        return None
 
 
 def _is_from_another_site(request: HttpRequest) -> bool:
@@ -294,7 +320,7 @@ def _read_given_token(request: HttpRequest) -> bytes:
         return b""
 
 
-def _answer_probe(good: bool, otherwise: str) -> HttpResponse:
-    if good:
+def _answer_probe(is_good: Callable[[], bool], otherwise: str) -> HttpResponse:
+    if is_good():
         return HttpResponse(b"ok\n")
     return _make_text_error(503, otherwise)

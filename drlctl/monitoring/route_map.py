@@ -86,9 +86,8 @@ def build_route_map(
     fastest = min((edge.slowdown for edge in edges if edge.slowdown), default=0.0)
     groups = group_names(sorted(routes), lambda device: (strip_number(device), states[device]))
     if len(groups) > MOST_GROUPS:
-        groups = sorted(group_names(sorted(routes), states.get), key=len, reverse=True)[
-            :MOST_GROUPS
-        ]
+        by_state = group_names(sorted(routes), states.get)
+        groups = sorted(by_state, key=len, reverse=True)[:MOST_GROUPS]
 
     return RouteMap(
         edges=tuple(
@@ -117,8 +116,10 @@ def _count_sent_by_edge(
 
 
 def _merge_routes(routes: Sequence[RouteReport], num_sent: int) -> RouteReport:
-    """One report for an edge: the best state that any device sees, and the medians of the devices
-    that see that state.
+    """Merge the devices' reports about one edge.
+
+    The result has the best state that any device sees, and the medians of the devices that see that
+    state.
     """
     states = {route.state for route in routes}
     state = next((best for best in (IN_USE, READY) if best in states), min(states))

@@ -1,1 +1,1 @@
-"""Starting a site, joining it, releasing to it and reading its status; also the process of a node."""
+"""Starting a site, joining it, releasing to it and reading its status, and a node's process."""

@@ -117,42 +117,71 @@ def plan_release(
     Raises InvalidInput, InvalidConfig, InvalidBundle and UnknownModel.
     """
     before = read_site_config(folder)
-    if before:  # the site exists, so only the settings of --set may change it
-        released = parse_site_config(before).models
-        if bundle is not None or not set(released) >= set(change.models):
+    if before:
+        return _plan_change(folder, before, change, bundle, tell)
+    return _plan_first_release(folder, change, bundle, progress, tell)
+
+
+def _plan_change(
+    folder: Path, before: str, change: Change, bundle: Path | None, tell: Callable[[str], None]
+) -> Callable[[], object] | None:
+    """Plan the release for a site that exists, which only the settings of --set may change.
+
+    `before` is the site configuration so far. Returns None if it stays the same.
+    """
+    released = parse_site_config(before).models
+    if bundle is not None or not set(released) >= set(change.models):
+        raise InvalidInput(
+            f"the site in {folder} exists, with {', '.join(released)}; `drlctl release` changes"
+            " its models and its policy"
+        )
+    if change.models:
+        tell(
+            "the site exists, and keeps its versions of the models; `drlctl release MODEL`"
+            " rolls out a new one"
+        )
+
+    if change.scenario is not None:
+        given = name_models(change_site_config("", change.scenario, change.settings), released)
+        differing = list_values(given).items() - list_values(before).items()
+        if differing:
             raise InvalidInput(
-                f"the site in {folder} exists, with {', '.join(released)}; `drlctl release` changes"
-                " its models and its policy"
+                f"the site in {folder} exists, with another {min(differing)[0]}; `drlctl"
+                " release SCENARIO` changes its configuration"
             )
-        if change.models:
-            tell(
-                "the site exists, and keeps its versions of the models; `drlctl release MODEL`"
-                " rolls out a new one"
-            )
-        if change.scenario is not None:
-            given = name_models(change_site_config("", change.scenario, change.settings), released)
-            if differing := list_values(given).items() - list_values(before).items():
-                raise InvalidInput(
-                    f"the site in {folder} exists, with another {min(differing)[0]}; `drlctl"
-                    " release SCENARIO` changes its configuration"
-                )
-        elif list_changes(before, change_site_config(before, None, change.settings)):
-            return partial(publish, folder, mode="direct", settings=change.settings, tell=tell)
         return None
-    if keys := select_keys(
-        list_values(change_site_config("", change.scenario, change.settings)), LABORATORY_KEYS
-    ):
+
+    after = change_site_config(before, None, change.settings)
+    if not list_changes(before, after):
+        return None
+    return partial(publish, folder, mode="direct", settings=change.settings, tell=tell)
+
+
+def _plan_first_release(
+    folder: Path,
+    change: Change,
+    bundle: Path | None,
+    progress: Progress,
+    tell: Callable[[str], None],
+) -> Callable[[], object]:
+    """Build the models of a new site, and return the call that publishes its first release.
+
+    The models are those that are given, or else the scenario's, or else that of the bundle.
+    """
+    site_config = change_site_config("", change.scenario, change.settings)
+    unused_keys = select_keys(list_values(site_config), LABORATORY_KEYS)
+    if unused_keys:
         tell(
             "a site has its real requests, machines and data, so only experiments with its"
-            f" configuration read {', '.join(keys)}"
+            f" configuration read {', '.join(unused_keys)}"
         )
 
     policies = [ModelPolicy(load_bundle(bundle))] if bundle is not None else []
-    models = (
-        change.models
-        or (change.scenario and change.scenario.models)
-        or [policy.cost_model.model for policy in policies]
-    )
+    models: Sequence[str] = change.models
+    if not models and change.scenario is not None:
+        models = change.scenario.models
+    if not models:
+        models = [policy.cost_model.model for policy in policies]
     if not models:
         raise InvalidInput(
             "a new site needs a model: give an ONNX file, hf://OWNER/NAME, or one of `drlctl"
@@ -248,8 +277,9 @@ def prepare_controller(
 
 
 def _is_released_and_outdated(folder: Path, bundle: Path) -> bool:
-    """Whether a service repeats its first command after an upgrade, with a bundle that no longer
-    loads.
+    """Whether the bundle has been released here, but no longer loads.
+
+    That happens when a service repeats its first command after an upgrade.
     """
     outdated = find_outdated(read_bundle(bundle))
     if outdated is None:
@@ -272,11 +302,10 @@ def prepare_node(
     """
     known = read_machine(folder / subfolder)
     try:
-        key = (
-            ensure_own_key(folder / subfolder)
-            if known is None
-            else Keyring(folder / subfolder / "keys").own
-        ).public
+        if known is None:
+            key = ensure_own_key(folder / subfolder).public
+        else:
+            key = Keyring(folder / subfolder / "keys").own.public
     except InvalidConfig as exc:
         raise InvalidConfig(
             f"{folder / subfolder} has lost keys/own.key: restore it from a backup, or delete that"
@@ -294,14 +323,18 @@ def prepare_node(
                 f" over, remove {folder}"
             )
 
+        if known is None:
+            membership = members.make_membership(member, controller_key)
+            kept_options = NodeOptions()
+        else:
+            membership = known.membership
+            kept_options = known.options
         machine = Machine(
             controller_key=controller_key,
             controller_host=parse_host(from_this_host(members.listen)),
             controller_port=parse_port(members.listen),
-            membership=known.membership
-            if known is not None
-            else members.make_membership(member, controller_key),
-            options=(known.options if known is not None else NodeOptions()).override(options),
+            membership=membership,
+            options=kept_options.override(options),
         )
 
         # Only a check: if it raises, the new member is not saved.
@@ -365,6 +398,5 @@ def issue_token(
     with edit_members(folder) as members:
         members.invite(invitation, time.time())
     controller = bytes.fromhex(Keyring(folder / "keys").own.public)
-    return encode_token(
-        Token(tier, controller, members.public_hosts, parse_port(members.listen), seed)
-    ), invitation
+    token = Token(tier, controller, members.public_hosts, parse_port(members.listen), seed)
+    return encode_token(token), invitation

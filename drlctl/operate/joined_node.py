@@ -47,10 +47,11 @@ from drlctl.runtime.training.access import TrainingAccess, list_allowed_names
 from drlctl.runtime.transport.sockets import is_local, parse_port
 from drlctl.site.folder import occupy
 from drlctl.site.follower import Follower, RunningMember
-from drlctl.site.machine import Machine, leave_site
+from drlctl.site.machine import Machine, NodeOptions, leave_site
 from drlctl.site.site_config import parse_site_config, read_limits
 
 if TYPE_CHECKING:
+    from drlctl.envs.scenario import Scenario
     from drlctl.monitoring.http_status import PagesConfig
 
 DEVICE_HTTP = "127.0.0.1:8000"
@@ -89,51 +90,70 @@ def make_node_config(folder: Path, machine: Machine, site_config: str = "") -> N
             f" {listen}"
         )
 
-    data = options.data or {}
+    has_cloud = membership.tier == "edge" and bool(membership.upstreams)
     allowed_code = options.allowed_policies or ()
     config = NodeConfig(
         name=membership.name,
         tier=membership.tier,
         listen=listen,
         keys=str(folder / "keys") if machine.needs_keys else "",
-        upstream=machine.upstreams[0] if membership.tier == "edge" and membership.upstreams else "",
+        upstream=machine.upstreams[0] if has_cloud else "",
         announce=scenario.site.discovery and membership.tier == "edge",
         topology=_select_topology(scenario.topology, membership.tier, options.providers),
         backend=replace(options.backend or BackendConfig(), quarantine_dir=str(folder)),
         controller=machine.controller,
         store_dir=str(folder / "files"),
         allowed_policies=allowed_code if is_device else (),
-        training=TrainingAccess(
-            networks=options.networks or (),
-            strategies=() if is_device else allowed_code,
-            data=data,
-            # `drlctl up` names an experiment's data by their path.
-            own_data=tuple(name for name, path in data.items() if name != path),
-            state_dir=str(folder / "jobs"),
-            train_on=options.train_on or "",
-            private=scenario.fit.data.private,
-        ),
+        training=_make_training_access(folder, options, scenario, is_device=is_device),
     )
-    if not is_device:
-        return config
+    if is_device:
+        return _add_device_settings(config, folder, machine, scenario)
+    return config
+
+
+def _make_training_access(
+    folder: Path, options: NodeOptions, scenario: Scenario, *, is_device: bool
+) -> TrainingAccess:
+    """The code and the data that training jobs may use on this machine.
+
+    The code of --allow-policy is allowed as a job's strategy only on a server.
+    """
+    data = options.data or {}
+    allowed_code = options.allowed_policies or ()
+    return TrainingAccess(
+        networks=options.networks or (),
+        strategies=() if is_device else allowed_code,
+        data=data,
+        # `drlctl up` names an experiment's data by their path.
+        own_data=tuple(name for name, path in data.items() if name != path),
+        state_dir=str(folder / "jobs"),
+        train_on=options.train_on or "",
+        private=scenario.fit.data.private,
+    )
+
+
+def _add_device_settings(
+    config: NodeConfig, folder: Path, machine: Machine, scenario: Scenario
+) -> NodeConfig:
+    """The configuration with the settings that only a device reads."""
+    topology = scenario.topology
+    listed_servers = machine.options.servers or ()
 
     # A device uses all edges of the site, unless `drlctl up` has listed its servers and the
     # scenario binds devices to edges.
-    reaches_all = not (
-        options.servers and any(group.edges for group in scenario.topology.devices.values())
-    )
+    binds_devices = any(group.edges for group in topology.devices.values())
+    reaches_all = not (listed_servers and binds_devices)
+
+    # A device measures its power only if the configuration has the default one, and does not
+    # emulate the device.
+    has_default_power = topology.compute_power == Topology().compute_power
     return replace(
         config,
-        other_edges=tuple(
-            address for address in options.servers or () if address in machine.upstreams
-        ),
+        other_edges=tuple(address for address in listed_servers if address in machine.upstreams),
         edges_in_keyring=reaches_all,
-        has_free_reports=bool(options.controls),
+        has_free_reports=bool(machine.options.controls),
         ledger=str(folder / "ledger.json"),
-        # A device measures its power only if the configuration has the default one, and does not
-        # emulate the device.
-        measures_power=scenario.topology.compute_power == Topology().compute_power
-        and not scenario.topology.device.emulated,
+        measures_power=has_default_power and not topology.device.emulated,
         discover=scenario.site.discovery,
         traces_url=scenario.site.traces_url,
         max_traces_per_s=scenario.site.max_traces_per_s,
@@ -196,7 +216,7 @@ class SiteConfigurator:
         return self._member.condition
 
     def fits(self, site_config: str) -> bool:
-        """Whether this configuration gives the node its present configuration.
+        """Whether this site configuration gives the node its present configuration.
 
         Raises DrlctlError if the node could not start with it.
         """
@@ -213,8 +233,10 @@ class SiteConfigurator:
     read_limits = staticmethod(read_limits)
 
     def follow_membership(self) -> None:
-        """Start again if an edge gets its first cloud or loses its last one, or if the listed
-        servers of a device change.
+        """Start again if the new membership calls for it.
+
+        It does if an edge gets its first cloud or loses its last one, or if the listed servers of a
+        device change.
 
         A dismissed machine only stops.
         """

@@ -80,13 +80,18 @@ def launch_site(
 
     The controller is among the result's `processes`.
 
-    `policy_spec`: a rule, class or agent for each model without one of `policies`; empty: the
-    pretrained policy.
-    `http`: HOST:PORT at which the first device takes requests and shows the dashboard; empty for
-    none.
-    `controls`: the URL of a Playground, for that page; empty for none.
-    `folder` and `logs`: the folders of the site and of the logs; None: temporary ones.
-    `profile`: the stage times that emulated tiers follow; None: those of this host.
+    Args:
+        scenario: The site configuration, with the machines to start.
+        policies: The trained policies to release.
+        policy_spec: A heuristic, class or agent for each model without one of `policies`; empty
+            for the pretrained policy.
+        http: The HOST:PORT at which the first device takes requests and shows the dashboard; empty
+            for none.
+        controls: The URL of a Playground, for that page; empty for none.
+        folder: The site's folder; None for a temporary one.
+        logs: The folder of the logs; None for the site's folder.
+        profile: The stage times that emulated tiers follow; None for those of this host.
+
     Raises like `publish` and `launch_nodes`.
     """
     check_fits_host(scenario.topology, scenario.num_devices)

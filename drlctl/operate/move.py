@@ -1,5 +1,6 @@
-"""`drlctl move` between two addresses: check the target, release the move, and wait until the
-devices have left the source.
+"""`drlctl move` between two addresses.
+
+It checks the target, releases the move, and waits until the devices have left the source.
 """
 
 from __future__ import annotations
@@ -35,6 +36,7 @@ def move(
     source: str,
     target: str,
     wait_s: float,
+    *,
     tell: Callable[[str], None],
     release: Callable[[], None],
 ) -> Moved:

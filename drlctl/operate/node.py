@@ -1,5 +1,6 @@
-"""One node as a process, with the policies of a device:  python -m drlctl.operate.node --config
-node.json
+"""One node as a process, with the policies of a device.
+
+    python -m drlctl.operate.node --config node.json
 
 `drlctl.runtime.node.process` has neither policies nor status pages; this module adds both. It
 imports neither torch nor gymnasium.
@@ -41,9 +42,8 @@ def serve(
     device-only.
 
     `pages`: its status pages; None for none. `on_outcome` gets each request's outcome.
-    `make_frontend`: serves the pages, and requests too.
-    `configurator`: on a site, it makes the node's configuration from the configuration in each
-    release.
+    `make_frontend`: serves the pages, and requests too. `configurator`: on a site, it makes the
+    node's configuration from the site configuration in each release.
     """
     fallback = _make_fallback(config)
     policies = None

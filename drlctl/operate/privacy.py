@@ -1,5 +1,6 @@
-"""Measures what each cut of a model reveals: it reconstructs the input from the tensors there, as
-an attacker would.
+"""Measures what each partition point of a model reveals.
+
+It reconstructs the input from the tensors there, as an attacker would.
 
 `drlctl profile --privacy` calls it, and so does `publish` if the site's privacy limit needs the
 measurements.
@@ -33,7 +34,7 @@ log = logging.getLogger(__name__)
 NUM_SHOWN = 10
 """Number of images in a row of the PNG."""
 Privacy = dict[str, tuple[CutPrivacy, ...]]
-"""Variant -> the result of the attack at each cut."""
+"""Variant -> the result of the attack at each partition point."""
 
 
 class Attacked(msgspec.Struct, frozen=True, kw_only=True):
@@ -52,8 +53,9 @@ class Attacked(msgspec.Struct, frozen=True, kw_only=True):
         return replace(profile, variants=variants)
 
     def store(self, directory: Path) -> None:
-        """Write `reconstruction_ssim` of the attacked variants into the model's manifest, by which
-        devices limit what leaves them.
+        """Write `reconstruction_ssim` of the attacked variants into the model's manifest.
+
+        Devices use it to limit what leaves them.
         """
         manifest = load_manifest(directory)
         variants = manifest.variants | {
@@ -65,8 +67,10 @@ class Attacked(msgspec.Struct, frozen=True, kw_only=True):
         write_manifest(replace(manifest, variants=variants), directory)
 
     def format_rows(self) -> list[tuple[str, ...]]:
-        """For a table: cut, distance correlation, NMSE, SSIM, method of the attack, seconds of
-        training.
+        """The rows of a table, one for each variant and partition point.
+
+        The columns are the partition point, the distance correlation, NMSE, SSIM, the method of the
+        attack, and the seconds of training.
         """
         return [
             (
@@ -109,7 +113,7 @@ def attack_model(
     spec: AttackSpec | None = None,
     variants: Sequence[str] = (),
 ) -> Attacked:
-    """Attack every cut of these variants, or of all.
+    """Attack every partition point of these variants, or of all.
 
     The attacker learns from the training split and attacks the test split.
 

@@ -5,13 +5,13 @@ The models, policies, configuration and moves that the owner does not change car
 `publish` takes these steps under the lock of the site's releases:
     1. find the release to build on, and apply the owner's changes to the configuration
     2. choose whether the release has a canary
-    3. copy the new models, and measure what their cuts reveal if a privacy limit needs that
+    3. copy the new models, and measure what their partition points reveal for a privacy limit
     4. choose a policy for each model
     5. sign and write the release, and write the order that the controller takes up
 
 An order tells the controller which release to bring into use, and in which mode: after a `trial`,
 `direct`, or `back` as a rollback. A move sends the devices of one edge to another edge. The
-pretrained policy is the pretrained agent that comes with drlctl.
+pretrained policy is the agent that comes with drlctl.
 """
 
 from __future__ import annotations
@@ -35,7 +35,7 @@ from drlctl.policy.pretrained import (
     make_general_policy,
     measure_reference,
 )
-from drlctl.runtime.artifacts.manifest import load_manifest
+from drlctl.runtime.artifacts.manifest import Manifest, load_manifest
 from drlctl.runtime.artifacts.release import Release, ReleasedModel, ReleasedMove
 from drlctl.runtime.config.factories import identify_code
 from drlctl.runtime.core.topology import Topology
@@ -111,8 +111,8 @@ def publish(
     The models in `model_dirs` are added or replace other versions, and the `removed` ones go.
     `site_config` replaces the site's, and `settings` then change keys as in `apply_settings`. A
     model without one of `policies` keeps its policy, which follows the new version and
-    configuration. `policy_specs` gives models a rule, class or agent by name; "" is the pretrained
-    policy. `tell` gets lines for the owner.
+    configuration. `policy_specs` gives models a heuristic, class or agent by name; "" is the
+    pretrained policy. `tell` gets lines for the owner.
 
     Raises InvalidConfig, UnknownModel, InvalidBundle if a policy does not fit, InvalidRelease and
     NotStored.
@@ -137,9 +137,11 @@ def publish(
         )
         signatures = {one.model: _describe_signature(folder, one) for one in base.models}
         for model in models:
-            if (old := signatures.get(model.model)) and old != (
-                new := _describe_signature(folder, model)
-            ):
+            old = signatures.get(model.model)
+            if not old:
+                continue
+            new = _describe_signature(folder, model)
+            if new != old:
                 tell(
                     f"warning: the signature of {model.model} changes from {old} to {new}; update"
                     " the clients that use tensors"
@@ -157,13 +159,9 @@ def publish(
             moves=_merge_moves(base, move),
         )
         _check_speeds(parse_site_config(text).topology, folder.manifest(models[0]).full_reference_s)
-        chosen = _choose_policies(folder, base, draft, policies, policy_specs or {}, tell)
-        release = folder.add(
-            replace(
-                draft, policies={name: folder.add_policy(policy) for name, policy in chosen.items()}
-            ),
-            key,
-        ).release
+        chosen = _choose_policies(folder, base, draft, policies, policy_specs or {}, tell=tell)
+        released = {name: folder.add_policy(policy) for name, policy in chosen.items()}
+        release = folder.add(replace(draft, policies=released), key).release
         if before:
             for line in list_changes(before, release.site_config).values():
                 tell(line)
@@ -171,11 +169,12 @@ def publish(
 
 
 def assign_policy_spec(target: str, site: Path, model_dirs: Sequence[Path]) -> dict[str, str]:
-    """Turn the value of --policy into the `policy_specs` of `publish`: for these models, or else
-    for all models of the site.
+    """Turn the value of --policy into the `policy_specs` of `publish`.
 
-    A tuned rule does not get its constants here. No file of the user is run. Raises InvalidInput
-    for an unknown name or a missing file.
+    It applies to the models in `model_dirs`, or else to all models of the site. A tuned heuristic
+    does not get its constants here. No file of the user is run.
+
+    Raises InvalidInput for an unknown name or a missing file.
     """
     if not target:
         return {}
@@ -233,8 +232,9 @@ def _describe_shortfall(scenario: Scenario) -> str:
 
 
 def _find_base(folder: ReleaseFolder, tell: Callable[[str], None], *, may_replace: bool) -> Release:
-    """The release that the next one builds on: the last one ordered, unless that still needs a
-    canary; then the one in use.
+    """The release that the next one builds on.
+
+    That is the last one ordered. If that one still needs a canary, it is the one in use.
 
     `may_replace`: whether the new release may end that canary. If not, a pending canary raises
     InvalidRelease.
@@ -369,8 +369,9 @@ def _ensure_privacy(
     scenario: Scenario,
     tell: Callable[[str], None],
 ) -> ReleasedModel:
-    """The model with privacy measurements of its allowed variants, if the site's limit needs them
-    or its last version had them.
+    """The model, with privacy measurements of its allowed variants if they are needed.
+
+    They are needed if the site has a privacy limit, or if the model's last version had them.
 
     Other weights reveal other things, so a version never takes the measurements of another.
     """
@@ -434,6 +435,7 @@ def _choose_policies(
     draft: Release,
     policies: Sequence[ModelPolicy],
     policy_specs: Mapping[str, str],
+    *,
     tell: Callable[[str], None],
 ) -> dict[str, ModelPolicy]:
     """A policy for each model of the draft, which keeps to the draft's configuration."""
@@ -448,45 +450,74 @@ def _choose_policies(
     scenario.lossy.check_techniques(
         {name for model in draft.models for name in folder.manifest(model).variants}
     )
-    is_outdated = select_keys(list_changes(base.site_config, draft.site_config), POLICY_KEYS)
+    changes = list_changes(base.site_config, draft.site_config)
+    has_new_settings = bool(select_keys(changes, POLICY_KEYS))
+
     chosen = {}
     for model in draft.models:
         name = model.model
         manifest = folder.manifest(model)
         if name in given:
-            policy = follow_prices(given[name], scenario, tell)
-            if not all(
-                scenario.allowance.allows(manifest, decision)
-                for decision in policy.cost_model.decisions
-            ):
-                tell(
-                    f"the policy for {name} has lossy actions that the site's configuration does"
-                    " not allow, so devices leave them out"
-                )
-        elif name in policy_specs or (kept := _find_kept_policy(folder, base, name, tell)) is None:
-            policy_spec = policy_specs.get(
-                name, base.policies[name].policy_spec if name in base.policies else ""
-            )
-            policy = make_general_policy(
-                measure_reference(folder.get_model_dir(model), scenario, policy_spec),
-                scenario,
-                policy_spec,
-            )
+            policy = _adapt_given_policy(given[name], manifest, scenario, tell)
+        elif name in policy_specs:
+            policy = _make_policy(folder, model, scenario, policy_specs[name])
         else:
-            policy = kept
-            # Without a version it fits all.
-            if is_outdated or (model not in base.models and policy.cost_model.model_version):
-                policy = follow_site_config(
-                    policy,
-                    measure_reference(folder.get_model_dir(model), scenario, policy.policy_spec),
-                    scenario,
-                    tell,
-                )
+            policy = _carry_policy_over(
+                folder, base, model, scenario, tell, has_new_settings=has_new_settings
+            )
 
         policy.bundle.check_built(manifest)
         _check_heuristic(policy)
         chosen[name] = policy
     return chosen
+
+
+def _adapt_given_policy(
+    given: ModelPolicy, manifest: Manifest, scenario: Scenario, tell: Callable[[str], None]
+) -> ModelPolicy:
+    """The owner's policy with the site's prices. Warns if the site forbids some of its actions."""
+    policy = follow_prices(given, scenario, tell)
+    decisions = policy.cost_model.decisions
+    if not all(scenario.allowance.allows(manifest, decision) for decision in decisions):
+        tell(
+            f"the policy for {given.cost_model.model} has lossy actions that the site's"
+            " configuration does not allow, so devices leave them out"
+        )
+    return policy
+
+
+def _make_policy(
+    folder: ReleaseFolder, model: ReleasedModel, scenario: Scenario, policy_spec: str
+) -> ModelPolicy:
+    """Set up a heuristic, class or agent for a model; for an empty name, the pretrained policy."""
+    reference = measure_reference(folder.get_model_dir(model), scenario, policy_spec)
+    return make_general_policy(reference, scenario, policy_spec)
+
+
+def _carry_policy_over(
+    folder: ReleaseFolder,
+    base: Release,
+    model: ReleasedModel,
+    scenario: Scenario,
+    tell: Callable[[str], None],
+    *,
+    has_new_settings: bool,
+) -> ModelPolicy:
+    """The policy that a model has in `base`, adapted to a new version or to new settings.
+
+    A policy that no longer loads is set up anew, and a new model gets the pretrained policy.
+    """
+    name = model.model
+    kept = _find_kept_policy(folder, base, name, tell)
+    if kept is None:
+        policy_spec = base.policies[name].policy_spec if name in base.policies else ""
+        return _make_policy(folder, model, scenario, policy_spec)
+
+    is_tied_to_version = bool(kept.cost_model.model_version)  # without a version, it fits all
+    if has_new_settings or (is_tied_to_version and model not in base.models):
+        reference = measure_reference(folder.get_model_dir(model), scenario, kept.policy_spec)
+        return follow_site_config(kept, reference, scenario, tell)
+    return kept
 
 
 def _find_kept_policy(
@@ -507,7 +538,7 @@ def _find_kept_policy(
 
 
 def _check_heuristic(policy: ModelPolicy) -> None:
-    """Raise InvalidRelease if the site's limits leave a named rule no decision.
+    """Raise InvalidRelease if the site's limits leave a named heuristic no decision.
 
     Only devices run a class or an agent.
     """

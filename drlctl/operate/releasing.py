@@ -1,5 +1,4 @@
-"""The operator's side of a release: releasing a trained version, and following its rollout in the
-site's folder.
+"""The operator's side of a release: releasing a trained version, and following its rollout.
 
 A release is a numbered set of model versions and policies for the nodes of a site. A command writes
 an order for it into the site's folder. The controller, another process, carries the order out and
@@ -82,8 +81,9 @@ def release_trained(
 
 
 def adopt_versions_in_use(site: Path) -> None:
-    """Point the names of trained models to the versions that the site serves, so that the next job
-    starts from those.
+    """Point the names of trained models to the versions that the site serves.
+
+    The next job then starts from those versions.
     """
     releases = ReleaseFolder(site)
     if number := releases.find_present():
@@ -109,23 +109,28 @@ def follow(site: Path, order: Order, tell: Callable[[str], None]) -> RolloutEnd:
             most_nodes = max(most_nodes, state.view.num_nodes)
 
         num_gone = max(0, most_nodes - state.view.num_nodes)
-        # The limit on waiting begins when the release comes into use.
-        is_patient = now_s - (in_use_at_s or now_s) < (RESTART_S if num_gone else CATCH_UP_S)
-        if (
-            end := find_rollout_end(order, state, is_patient=is_patient, num_gone=num_gone)
-        ) is not None:
+        is_patient = _may_keep_waiting(in_use_at_s, now_s, num_gone)
+        end = find_rollout_end(order, state, is_patient=is_patient, num_gone=num_gone)
+        if end is not None:
             return end
 
-        news = _list_news(order, state) if state.order_id >= order.id else []
-        if not news and now_s - began_at_s > TAKEN_S:
-            news = [f"release {order.number} waits for the controller of {site}; is it running?"]
-
+        news = _list_news(site, order, state, waited_s=now_s - began_at_s)
         for line in news:
             if line not in told:
                 tell(line)
 
         told = news
         time.sleep(LOOK_S)
+
+
+def _may_keep_waiting(in_use_at_s: float | None, now_s: float, num_gone: int) -> bool:
+    """Whether to go on waiting for nodes that are behind or gone.
+
+    The time limit begins when the release comes into use, and is longer while nodes are gone.
+    """
+    waited_s = 0.0 if in_use_at_s is None else now_s - in_use_at_s
+    limit_s = RESTART_S if num_gone else CATCH_UP_S
+    return waited_s < limit_s
 
 
 def find_rollout_end(
@@ -154,16 +159,19 @@ def find_rollout_end(
     )
 
 
-def _list_news(order: Order, state: RolloutState) -> list[str]:
+def _list_news(site: Path, order: Order, state: RolloutState, *, waited_s: float) -> list[str]:
+    """The lines that describe how far an order has come, `waited_s` after the waiting began."""
+    if state.order_id < order.id:  # the controller has not taken it up
+        if waited_s > TAKEN_S:
+            return [f"release {order.number} waits for the controller of {site}; is it running?"]
+        return []
+
     view = state.view
     errors = [
         f"{node.name} cannot load it: {node.release.error}"
         for node in view.nodes
         if node.release.error
     ]
-    return [
-        view.news
-        if view.candidate == order.number
-        else f"release {order.number} is in use, and is rolling out",
-        *errors,
-    ]
+    if view.candidate == order.number:
+        return [view.news, *errors]
+    return [f"release {order.number} is in use, and is rolling out", *errors]

@@ -18,8 +18,9 @@ LOOK_S = 0.2
 
 
 def wait_for_confirmation(site: Path, removed: Member) -> list[str]:
-    """Wait up to CONFIRM_S, and return the names of the first few machines that may still trust the
-    removed member.
+    """Wait up to CONFIRM_S for the machines to confirm a removal.
+
+    Returns the names of the first few machines that may still trust the removed member.
 
     The other machines of its tier do not count, because they never trusted it.
     """

@@ -1,5 +1,6 @@
-"""A machine's processes, and how they run as children of a command. systemd_units.py runs them as
-services.
+"""A machine's processes, and how they run as children of a command.
+
+systemd_units.py runs them as services.
 """
 
 from __future__ import annotations

@@ -41,4 +41,4 @@ def move_in_site(
             raise InvalidRelease(end.reason)
 
     with Context(str(site / "keys")) as context:
-        return move(context, old, new, wait_s, tell, release)
+        return move(context, old, new, wait_s, tell=tell, release=release)

@@ -213,9 +213,7 @@ def _judge_process(name: str, report: ProcessReport) -> Iterator[Problem]:
 
 
 def _choose_route_map(processes: Mapping[str, ProcessReport]) -> RouteMap:
-    """The route map from the devices that were asked, or a controller's map if that has more
-    devices.
-    """
+    """The route map of the devices that were asked, or a controller's if that has more devices."""
     routes = {
         name: report.routes
         for name, report in processes.items()
@@ -242,8 +240,9 @@ def subtract_status(now: SystemStatus, before: SystemStatus) -> SystemStatus:
 
 
 def _subtract_report(now: StatusReport, before: StatusReport | None) -> StatusReport:
-    """A node's report with only the requests that have ended since `before`; with all of them if it
-    has restarted since then.
+    """A node's report with only the requests that have ended since `before`.
+
+    If the node has restarted since then, the report keeps all its requests.
     """
     if before is None or before.pid != now.pid:
         return now

@@ -26,7 +26,7 @@ from drlctl.runtime.messages import (
     RolloutView,
     StatusReport,
 )
-from drlctl.runtime.messages.route_map import IN_USE, SILENT, RouteMap
+from drlctl.runtime.messages.route_map import IN_USE, SILENT, MappedEdge, RouteMap
 
 FEW_DEVICES = 4
 """More devices are shown in groups."""
@@ -56,7 +56,7 @@ def print_status(status: SystemStatus, file: TextIO, since: str = "since the sta
             for line in _describe_edges(node, is_alone=status.routes.num_devices <= 1)
         ],
         [*_describe_models(status), *_describe_autonomy(status), *_describe_software(status)],
-        _describe_replies(devices, since) if devices else [],
+        _describe_responses(devices, since) if devices else [],
         _tabulate_decisions([one for device in devices for one in device.decisions]),
         *(_tabulate_releases(report.rollout) for report in status.controllers.values()),
         _describe_controllers(status),
@@ -83,28 +83,33 @@ def _find_unasked(status: SystemStatus) -> dict[str, NodeTelemetry]:
 def _tabulate_edges(routes: RouteMap) -> Grid:
     """Each edge as the devices see it, with its share of the requests that go to edges."""
     total = sum(edge.seen.num_sent for edge in routes.edges)
-    rows = [
-        (
-            _clip_label(edge.seen.edge),
-            # A longer reason than "stopping" would make the column too wide.
-            "LOST"
-            if edge.seen.state == SILENT
-            else edge.seen.state
-            if len(edge.seen.state) <= len("stopping")
-            else "unusable",
-            str(edge.num_devices),
-            f"{edge.seen.num_sent / total:.0%}" if total else "-",
-            f"{edge.speed:.0%}" if edge.speed else "-",
-            str(edge.seen.cores or "-"),
-            _format_time(edge.seen.backlog_s) if edge.seen.cores else "-",
-            f"{edge.seen.rate_bytes_per_s / 1e6:.3g}" if edge.seen.rate_bytes_per_s else "-",
-        )
-        for edge in routes.edges
-    ]
     return Grid(
         header=("route", "state", "devices", "share", "speed", "cores", "backlog", "MB/s"),
-        rows=tuple(rows),
+        rows=tuple(_format_edge_row(edge, total) for edge in routes.edges),
     )
+
+
+def _format_edge_row(edge: MappedEdge, total_sent: int) -> tuple[str, ...]:
+    seen = edge.seen
+    return (
+        _clip_label(seen.edge),
+        _format_route_state(seen.state),
+        str(edge.num_devices),
+        f"{seen.num_sent / total_sent:.0%}" if total_sent else "-",
+        f"{edge.speed:.0%}" if edge.speed else "-",
+        str(seen.cores or "-"),
+        _format_time(seen.backlog_s) if seen.cores else "-",
+        f"{seen.rate_bytes_per_s / 1e6:.3g}" if seen.rate_bytes_per_s else "-",
+    )
+
+
+def _format_route_state(state: str) -> str:
+    """A route's state in one word. A longer reason would make the column too wide."""
+    if state == SILENT:
+        return "LOST"
+    if len(state) > len("stopping"):
+        return "unusable"
+    return state
 
 
 def _describe_routes(routes: RouteMap) -> list[str]:
@@ -133,9 +138,7 @@ def _clip_label(label: str) -> str:
 
 
 def _describe_edges(node: StatusReport, *, is_alone: bool) -> list[str]:
-    """Lines about the edges that a device knows, if it is the only device, or about where an edge
-    has moved its service.
-    """
+    """Lines about where an edge has moved its service, or the edges that the only device knows."""
     if node.moved_to:
         lines = [f"{node.name} has moved its service to {split_address(node.moved_to)[0]}"]
     else:
@@ -196,9 +199,8 @@ def _describe_software(status: SystemStatus) -> list[str]:
         for name, version in report.device_software.items()
     }
     runners: dict[str, list[str]] = {}
-    for name, version in (
-        told | {name: report.software for name, report in replies.items()}
-    ).items():
+    versions = told | {name: report.software for name, report in replies.items()}
+    for name, version in versions.items():
         runners.setdefault(version, []).append(name)
 
     return [
@@ -214,8 +216,9 @@ def _join_names(names: Sequence[str]) -> str:
 
 
 def _tabulate_nodes(status: SystemStatus) -> Grid:
-    """A table of each node's queue, memory and requests, followed by the tiers that only a
-    downstream node reports.
+    """A table of each node's queue, memory and requests.
+
+    The tiers that only a downstream node reports follow the nodes that were asked.
     """
     nodes = status.nodes
     devices = [name for name, node in nodes.items() if node.tier == "device"]
@@ -226,7 +229,8 @@ def _tabulate_nodes(status: SystemStatus) -> Grid:
         for names in groups
     ]
     rows += [
-        _format_node_row(tier, seen, None, False) for tier, seen in _find_unasked(status).items()
+        _format_node_row(tier, seen, None, stopping=False)
+        for tier, seen in _find_unasked(status).items()
     ]
     silent = {
         name: report for name, report in status.processes.items() if isinstance(report, Silent)
@@ -245,26 +249,25 @@ def _format_group_row(label: str, nodes: Sequence[StatusReport]) -> tuple[str, .
     """The requests of all these nodes, and the state of the one with the longest backlog."""
     counters = sum((Counter(node.counters) for node in nodes), Counter[str]())
     busiest = max((node.telemetry[0] for node in nodes), key=lambda telemetry: telemetry.backlog_s)
-    return _format_node_row(label, busiest, counters, any(node.stopping for node in nodes))
+    return _format_node_row(label, busiest, counters, stopping=any(node.stopping for node in nodes))
 
 
 def _format_node_row(
-    name: str, telemetry: NodeTelemetry, counters: dict[str, int] | None, stopping: bool
+    name: str, telemetry: NodeTelemetry, counters: dict[str, int] | None, *, stopping: bool
 ) -> tuple[str, ...]:
     failed = sum(
         number
         for counter, number in (counters or {}).items()
         if counter.startswith("failed_") and counter != "failed_late"
     )
+    answered = sum((counters or {}).get(counter, 0) for counter in ("results", "failed_late"))
     return (
         name,
         "stopping" if stopping else "up",
         str(telemetry.num_waiting),
         _format_time(telemetry.backlog_s),
         f"{telemetry.memory_bytes / 1e6:.0f} MB",
-        str(counters.get("results", 0) + counters.get("failed_late", 0))
-        if counters is not None
-        else "-",
+        str(answered) if counters is not None else "-",
         str(failed) if counters is not None else "-",
     )
 
@@ -278,33 +281,32 @@ def _tabulate_links(nodes: Sequence[StatusReport], *, has_map: bool) -> Grid:
     rows = []
     for node in nodes:
         tiers = TIERS[TIERS.index(node.tier) :]
-        for index, (link, lower, upper) in enumerate(
-            zip(node.links, tiers, tiers[1:], strict=False)
-        ):
-            if index and lower in asked:  # that tier reports its link itself
+        num_links = min(len(node.links), len(tiers) - 1)
+        for index, lower in enumerate(tiers[:num_links]):
+            if index > 0 and lower in asked:  # that tier reports its link itself
                 break
-            if has_map and lower == "device":
-                continue
-            home = node.routes[0].edge if node.routes else "edge"
-            names = {"edge": home, node.tier: node.name}
-            # up: the node has telemetry of the link's upper end.
-            state = "up" if len(node.telemetry) > index + 1 else "DOWN"
-            rate = f"{link.rate_bytes_per_s / 1e6:.3g} MB/s"
-            way = f"{link.outstanding_bytes / 1e3:.3g} kB"
-            rows.append(
-                (
-                    f"{names[lower]} to {names.get(upper, upper)}",
-                    state,
-                    rate,
-                    _format_time(link.delay_s),
-                    way,
-                )
-            )
+            if not (has_map and lower == "device"):
+                rows.append(_format_link_row(node, index, lower, tiers[index + 1]))
     return Grid(header=("link", "state", "rate", "delay", "in flight"), rows=tuple(rows))
 
 
-def _describe_replies(devices: Sequence[StatusReport], since: str) -> list[str]:
-    """How many requests the devices answered in time, how fast, and why others failed."""
+def _format_link_row(node: StatusReport, index: int, lower: str, upper: str) -> tuple[str, ...]:
+    """The row for a node's link with this index, which leads from tier `lower` to tier `upper`."""
+    link = node.links[index]
+    home = node.routes[0].edge if node.routes else "edge"
+    names: dict[str, str] = {"edge": home, node.tier: node.name}
+    reaches_upper_end = len(node.telemetry) > index + 1
+    return (
+        f"{names[lower]} to {names.get(upper, upper)}",
+        "up" if reaches_upper_end else "DOWN",
+        f"{link.rate_bytes_per_s / 1e6:.3g} MB/s",
+        _format_time(link.delay_s),
+        f"{link.outstanding_bytes / 1e3:.3g} kB",
+    )
+
+
+def _describe_responses(devices: Sequence[StatusReport], since: str) -> list[str]:
+    """How many requests the devices answered on time, how fast, and why others failed."""
     failed = Counter[str]()
     for device in devices:
         failed.update(

@@ -1,9 +1,8 @@
-"""The thread with which a device runs episodes, and tells its status, for a command on the
-controller's host.
+"""The thread with which a device runs episodes and tells its status, for a command.
 
-The command sends an order, such as to load or to play an episode. A call is one message with a part
-of the encoded order. The controller passes calls on (relay.py). An `EpisodePlayer` (player.py)
-joins the parts, and carries the order out.
+That command runs on the controller's host. It sends an order, such as to load or to play an
+episode. A call is one message with a part of the encoded order. The controller passes calls on
+(relay.py). An `EpisodePlayer` (player.py) joins the parts, and carries the order out.
 """
 
 from __future__ import annotations

@@ -1,11 +1,13 @@
 """The devices of a site as live systems, for commands on the controller's host.
+
 drlctl/site/player.py is the other end.
 
 `drlctl evaluate --site` uses this module to run episodes on real devices. An order asks a device
 for its status, or to load an episode, play it whole, or take one step of it. A call is the message
 that carries an order, or a part of a large one. An order takes this way, and its reply comes back
 on it:
-    SiteDevice > DeviceLine > the controller (relay.py) > the device (follower.py, calls.py) > EpisodePlayer (player.py)
+    SiteDevice > DeviceLine > the controller (relay.py) > the device (follower.py, calls.py)
+    > EpisodePlayer (player.py)
 """
 
 from __future__ import annotations
@@ -50,9 +52,7 @@ from drlctl.site.player import (
 log = logging.getLogger(__name__)
 
 PART_BYTES = 256 << 10
-"""Orders travel in parts of this size, so that the replies to applications do not wait long behind
-them.
-"""
+"""Orders travel in parts of this size, so that responses do not wait long behind them."""
 PATIENCE_S = 120.0
 """Longest wait for a reply, beyond the length of an episode.
 
@@ -119,8 +119,7 @@ def ask_status(site: Path, name: str) -> StatusReport:
 
 
 class SiteDevice:
-    """Runs episodes on the device `name`, with the requests of device number `index` in the
-    scenario.
+    """Runs episodes on the device `name`, with the requests of the scenario's device `index`.
 
     It is a `DistantSystem`.
 

@@ -32,8 +32,9 @@ LEAST_FREE_BYTES = 16 << 20
 
 
 def get_lasting_site_dir() -> Path:
-    """The default folder of `drlctl init` and `serve`: $DRLCTL_SITE, else `site` beside the folder
-    of the user's models.
+    """The default folder of `drlctl init` and `serve`.
+
+    It is $DRLCTL_SITE, or else `site` beside the folder of the user's models.
     """
     return Path(os.environ.get("DRLCTL_SITE") or get_models_dir().with_name("site"))
 
@@ -44,8 +45,9 @@ def get_temporary_site_dir() -> Path:
 
 
 def find_site_dir() -> Path:
-    """The site that commands use by default: the lasting one, unless only the temporary site of
-    `drlctl up` is running.
+    """The site that commands use by default.
+
+    It is the lasting one, unless only the temporary site of `drlctl up` is running.
     """
     if is_occupied(get_temporary_site_dir().parent) and not is_served(get_lasting_site_dir()):
         return get_temporary_site_dir()

@@ -106,9 +106,8 @@ class RunningMember:
 
     def move(self, host: str) -> None:
         """Record that the controller now answers at another host."""
-        earlier = tuple(dict.fromkeys([self.machine.controller_host, *self.machine.earlier_hosts]))[
-            :MAX_HOSTS
-        ]
+        hosts = dict.fromkeys([self.machine.controller_host, *self.machine.earlier_hosts])
+        earlier = tuple(hosts)[:MAX_HOSTS]
         self._use(replace(self.machine, controller_host=host, earlier_hosts=earlier))
         log_state("the controller has another address", {"host": host})
 
@@ -215,18 +214,14 @@ class Follower:
         # Counts the traffic and fits TCP's time limit; silence never ends the connection.
         dealer.look(math.inf, time.perf_counter())
         # `exchange` also hands the calls that have arrived to `_calls`.
-        if (
-            membership := exchange(
-                dealer, partial(make_query, self._member.machine), self._calls.take
-            )
-        ) is not None:
+        membership = exchange(dealer, partial(make_query, self._member.machine), self._calls.take)
+        if membership is not None:
             self._member.follow(membership)
         if self._may_search:
-            self._search(dealer.is_open, time.monotonic())
+            self._search(is_connected=dealer.is_open, at_s=time.monotonic())
 
-    def _search(self, is_connected: bool, at_s: float) -> None:
-        """While the controller is lost, try all its hosts for a moment, after longer and longer
-        pauses.
+    def _search(self, *, is_connected: bool, at_s: float) -> None:
+        """While the controller is lost, try all its hosts for a moment, with growing pauses.
 
         One call opens the connections, and a later one looks which has succeeded. `_search_at_s` is
         the time of whichever comes next.

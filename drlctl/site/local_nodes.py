@@ -22,8 +22,9 @@ NOTHING_RUNS = "no system is running on this host; start one, or give the --addr
 
 
 def list_machines() -> dict[Path, Machine]:
-    """Folder -> machine, for the nodes in the site's folder, and then for the one that
-    `drlctl join` runs.
+    """The machines of this host, by their folders.
+
+    The nodes in the site's folder come first, and then the one that `drlctl join` runs.
 
     Raises InvalidConfig.
     """
@@ -52,8 +53,9 @@ def find_device() -> str:
 
 
 def find_processes() -> tuple[dict[str, str], str]:
-    """Name -> address of a site's controller and of its nodes on this host, also of stopped ones;
-    and the folder of the keys for them.
+    """The addresses of a site's processes by name, and the folder of the keys for them.
+
+    The processes are the controller and the site's nodes on this host, including stopped ones.
 
     Raises PeerLost if this host belongs to no site, and InvalidConfig.
     """

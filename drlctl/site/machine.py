@@ -65,8 +65,7 @@ A handshake takes 12 s behind the full buffer of a modem.
 GLANCE_S = 4.0
 """Longest wait for the controller if the machine has joined before, and so can start without it.
 
-Also the shortest wait for the other
-addresses if one has refused the machine.
+Also the shortest wait for the other addresses if one has refused the machine.
 """
 MAX_REFUSALS = 2
 """A key counts as refused after this many closed connections.
@@ -89,20 +88,17 @@ class NodeOptions(msgspec.Struct, frozen=True, kw_only=True):
     data: dict[str, str] | None = None
     networks: tuple[str, ...] | None = None
     train_on: str | None = None
-    """`data`, `networks` and `train_on` set the fields of the same names in the node's
-    TrainingAccess.
-    """
+    """Like `data` and `networks`, it sets the field of that name in the node's TrainingAccess."""
     allowed_policies: tuple[str, ...] | None = None
     """The classes and agents that the operator allows to decide on this device."""
     code_dir: str | None = None
     """The folder in which the operator has allowed code. A service imports it from there too."""
     servers: tuple[str, ...] | None = None
-    """Set by `drlctl up`: the addresses of the servers that the scenario gives this device, its
-    home edge first.
-    """
+    """Set by `drlctl up`: the addresses of this device's servers, its home edge first."""
     live_page: str | None = None
-    """Set by `drlctl up`: the address of the controller's dashboard, which this device shows in
-    place of its own.
+    """Set by `drlctl up`: the address of the controller's dashboard, which this device shows.
+
+    It replaces the device's own page.
     """
     controls: str | None = None
     """Set by `drlctl up`: the secret URL to which this device forwards the dashboard's controls."""
@@ -115,17 +111,10 @@ class NodeOptions(msgspec.Struct, frozen=True, kw_only=True):
         )
 
     def override(self, given: NodeOptions) -> NodeOptions:
-        """A copy of these options, in which each option of `given` that is not None replaces the
-        present one.
-        """
-        merged = replace(
-            self,
-            **{
-                name: value
-                for name, value in msgspec.structs.asdict(given).items()
-                if value is not None
-            },
-        )
+        """A copy of these options, with each option of `given` that is not None."""
+        values = msgspec.structs.asdict(given)
+        changes = {name: value for name, value in values.items() if value is not None}
+        merged = replace(self, **changes)
         return merged if merged.names_code else replace(merged, code_dir=None)
 
 
@@ -276,7 +265,7 @@ def ask_membership(folder: Path, machine: Machine) -> Membership:
         machine.controller_hosts,
         machine.controller_port,
         query,
-        RESPONSE_S,
+        limit_s=RESPONSE_S,
     )[1]
 
 
@@ -326,8 +315,10 @@ def _join_unless_member(folder: Path, token: Token, name: str, host: str) -> Mac
 
 
 def _join(folder: Path, token: Token, name: str, hosts: Sequence[str], limit_s: float) -> Machine:
-    """Join with a new key, which is saved before the controller sees it, so that an interrupted
-    attempt can reuse the token.
+    """Join with a new key.
+
+    The key is saved before the controller sees it, so that an interrupted attempt can reuse the
+    token.
     """
     attempt = folder / "joining"
     own = ensure_own_key(attempt)
@@ -336,7 +327,9 @@ def _join(folder: Path, token: Token, name: str, hosts: Sequence[str], limit_s: 
     query = JoinQuery(
         request_id=0, name=name, key=own.public, proof=own.sign(to_sign(token.key.public))
     )
-    host, membership = _ask(token.key, token.controller.hex(), hosts, token.port, query, limit_s)
+    host, membership = _ask(
+        token.key, token.controller.hex(), hosts, token.port, query, limit_s=limit_s
+    )
     for file in ("http.token", "own.key"):
         write_atomically(folder / "keys" / file, (attempt / "keys" / file).read_bytes())
 
@@ -360,6 +353,7 @@ def _ask(
     hosts: Sequence[str],
     port: int,
     query: JoinQuery | MembershipQuery,
+    *,
     limit_s: float = GLANCE_S,
 ) -> tuple[str, Membership]:
     """The first of the hosts at which the controller answers, and its reply.
@@ -369,24 +363,14 @@ def _ask(
     began_at_s = time.monotonic()
     reached = ""
     with Context() as context, contextlib.ExitStack() as stack:
-        dealers = {
-            host: stack.enter_context(
-                contextlib.closing(
-                    context.open_dealer(
-                        format_tcp_address(host, port, controller_key), is_watched=True, own=own
-                    )
-                )
-            )
-            for host in hosts
-        }
+        dealers = {}
+        for host in hosts:
+            address = format_tcp_address(host, port, controller_key)
+            dealer = context.open_dealer(address, is_watched=True, own=own)
+            dealers[host] = stack.enter_context(contextlib.closing(dealer))
         poller = Poller([endpoint for dealer in dealers.values() for endpoint in dealer.endpoints])
 
-        # A refusal shortens the wait to GLANCE_S.
-        while (
-            rest_s := began_at_s
-            + (GLANCE_S if _is_refused(dealers.values()) else limit_s)
-            - time.monotonic()
-        ) > 0:
+        while (rest_s := _compute_rest_s(began_at_s, limit_s, dealers.values())) > 0:
             poller.wait(rest_s)
             for host, dealer in dealers.items():
                 if (membership := exchange(dealer, lambda: query)) is not None:
@@ -407,6 +391,12 @@ def _ask(
     )
 
 
+def _compute_rest_s(began_at_s: float, limit_s: float, dealers: Collection[Dealer]) -> float:
+    """The time that is left to wait for the controller. A refusal shortens the wait to GLANCE_S."""
+    wait_s = GLANCE_S if _is_refused(dealers) else limit_s
+    return began_at_s + wait_s - time.monotonic()
+
+
 def _is_refused(dealers: Collection[Dealer]) -> bool:
     """Whether an address has refused the key, and no other one is still in its handshake."""
     others = [dealer for dealer in dealers if dealer.num_refusals < MAX_REFUSALS]
@@ -422,8 +412,7 @@ def exchange(
     make_query: Callable[[], JoinQuery | MembershipQuery],
     on_call: Callable[..., None] | None = None,
 ) -> Membership | None:
-    """Send the question if the connection is new, and return the newest membership that has
-    arrived.
+    """Send the query if the connection is new, and return the newest membership received.
 
     It does not wait.
 

@@ -61,9 +61,7 @@ ROLES_ON_DIRECT_ROUTE: dict[tuple[str, str], tuple[Role, ...]] = {
     ("device", "cloud"): ("edge",),
     ("cloud", "device"): ("peer",),
 }
-"""The further roles if devices may send requests straight to the cloud, which then acts as one of
-their edges.
-"""
+"""The further roles if devices may send requests straight to the cloud, as to an edge."""
 ROLES_OF_PEOPLE: dict[str, tuple[Role, ...]] = {
     "client": ("client",),
     "trainer": ("client", "trainer"),
@@ -306,9 +304,7 @@ class Members(msgspec.Struct, kw_only=True):
         return not (is_older or self.has_made(number) or number in self.given_up)
 
     def give_up_lost_changes(self) -> list[str]:
-        """Let the machines that are ahead of a restored controller follow it, and return their
-        names.
-        """
+        """Let the machines ahead of a restored controller follow it, and return their names."""
         names = list(self.ahead)
         self.given_up += set(self.ahead.values())
         self.ahead = {}
@@ -385,8 +381,9 @@ class Members(msgspec.Struct, kw_only=True):
 
 
 def add_source_host(place: Place, source: str) -> Place:
-    """The place with the host from which the server's connection came, which is its public one
-    behind NAT.
+    """The place with the host from which the server's connection came.
+
+    Behind NAT, that is the server's public host.
     """
     return replace(place, hosts=tuple(dict.fromkeys((source, *place.hosts[:3]))))
 

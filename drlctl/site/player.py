@@ -1,5 +1,6 @@
-"""Episodes that a device plays for a command on the controller's host, as one more client of its
-own node.
+"""Episodes that a device plays for a command on the controller's host.
+
+The device plays them as one more client of its own node.
 
 The inputs arrive before the episode, and the results leave after it. In between, the device's link
 carries only what the policy sends, and requests keep arriving during an outage. The node checks
@@ -9,7 +10,7 @@ An order is one instruction of that command, such as `drlctl evaluate --site`. I
 more DeviceCall messages, each with a part of its bytes. `EpisodePlayer` joins the parts, carries
 the order out, and answers it:
 
-    order           answer
+    order           reply
     StatusQuery     StatusReport of the node
     LoadEpisode     None
     PlayEpisode     PlayedEpisode; None for a class or agent that the device's operator has not
@@ -88,8 +89,9 @@ class PlayEpisode(msgspec.Struct, frozen=True, kw_only=True, tag=True):
 
     seed: int
     policy: str | Decision | BundleFiles | None
-    """The name of a rule, class or agent, a fixed decision, a bundle, or None for the queue price
-    with the factors of `action_set`.
+    """The name of a heuristic, class or agent, a fixed decision, or a bundle.
+
+    None stands for the queue price, with the factors of `action_set`.
     """
     decisions: CostModel
     """The cost model of all allowed decisions."""
@@ -100,8 +102,9 @@ class PlayEpisode(msgspec.Struct, frozen=True, kw_only=True, tag=True):
 
 
 class StepEpisode(msgspec.Struct, frozen=True, tag=True):
-    """One step of the loaded episode, for an agent that decides on the controller's host: `reset`
-    or `execute` of the live system.
+    """One step of the loaded episode, for an agent that decides on the controller's host.
+
+    It is a `reset` or an `execute` of the live system.
     """
 
     action: int | Decision
@@ -235,8 +238,8 @@ class EpisodePlayer:
         fallback = QueuePrice(action_set)
         policy: Policy = fallback
         match order.policy:
-            case str(name) if rule := find_heuristic(name):
-                policy = rule(decisions, action_set)
+            case str(name) if heuristic := find_heuristic(name):
+                policy = heuristic(decisions, action_set)
             case str(name) if name in self._allowed:
                 policy = _AllowedPolicy(
                     name, NamedPolicyProcess(self._allowed[name], decisions, action_set, PATIENCE_S)

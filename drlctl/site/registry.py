@@ -1,7 +1,8 @@
-"""The part of the controller that admits machines, tells them their peers, and knows which change
-each has confirmed.
+"""The part of the controller that admits machines and tells them their peers.
 
-The daemon passes each query to `reply`. Once a second it calls `follow`, and sends the memberships
+It also knows which change each machine has confirmed.
+
+The daemon passes each query to `answer`. Once a second it calls `follow`, and sends the memberships
 that `take_changes` returns. Commands such as `drlctl remove` only edit members.json, and the
 registry notices that the file has changed.
 
@@ -85,8 +86,9 @@ class Registry:
         self._folder = folder
         self._key = Keyring(folder / "keys").own.public
         self._followers: dict[str, tuple[bytes, MembershipQuery, str]] = {}
-        """The running nodes, which are sent each change: key -> its latest connection, the query on
-        it, and the host that sent it.
+        """The running nodes, which are sent each change.
+
+        Each key maps to its latest connection, the query on it, and the host that sent it.
         """
         self._due: set[str] = set()
         """The keys of the machines that have yet to be sent their new membership."""
@@ -196,13 +198,9 @@ class Registry:
             for key, number in self._confirmed.items()
             if self.members.has_made(number) and number > self.members.removed_after
         }
+        missing = [one for one in self.members.machines if one.key not in done]
         return {
-            tier: [
-                one.name
-                for one in self.members.machines
-                if one.tier == tier and one.key not in done
-            ][:MAX_NAMED]
-            for tier in TIERS
+            tier: [one.name for one in missing if one.tier == tier][:MAX_NAMED] for tier in TIERS
         }
 
     def find_problems(self, heard: Collection[str]) -> Iterator[Problem]:
@@ -405,6 +403,6 @@ class Registry:
         )
 
     def _stat_files(self) -> object:
-        return read_file_state(self._folder / MEMBERS_NAME), read_file_state(
-            self._folder / "keys" / "allowed.json"
-        )
+        members = read_file_state(self._folder / MEMBERS_NAME)
+        allowed = read_file_state(self._folder / "keys" / "allowed.json")
+        return members, allowed

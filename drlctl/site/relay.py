@@ -1,5 +1,4 @@
-"""The part of the controller that passes calls from its own host to devices, and their replies
-back.
+"""The part of the controller that relays calls from its own host to devices, and their replies.
 
 With a call, a command asks a device for its status, or to load or play an episode. A call is open
 until the device has answered. A device may listen only on its loopback, or be behind NAT. So calls
@@ -36,7 +35,7 @@ class Relay:
     def connect(self, router: Router, device: str, connection: bytes) -> None:
         """Note a device's new connection.
 
-        It gets its open call again, because the old one may have lost call or answer.
+        It gets its open call again, because the old one may have lost the call or its reply.
         """
         self._connections[device] = connection
         if device in self._open:

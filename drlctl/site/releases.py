@@ -1,5 +1,4 @@
-"""The releases in a site's folder, the operator's last order, and the controller's progress with
-that order.
+"""The releases in a site's folder, the operator's last order, and the controller's progress.
 
 An order tells the controller which release to bring into use. The release in use is called the
 present one. The three kinds of JSON files each have a spare copy, which is read if the file is
@@ -102,8 +101,9 @@ class RolloutState(msgspec.Struct, frozen=True, kw_only=True):
     canary: msgspec.Raw = msgspec.field(name="trial", default=msgspec.Raw(b"null"))
     """The candidate's CanaryState."""
     view: RolloutView = RolloutView()
-    """The numbers of the present release and the candidate (0 for none), what the nodes run, and a
-    sentence of news.
+    """The numbers of the present release and the candidate, what the nodes run, and the news.
+
+    The number 0 stands for none.
     """
     has_failed: bool = False
     """Whether `view.news` reports a failure."""
@@ -376,8 +376,10 @@ def read_site_key(site: Path) -> OwnKey:
 
 
 def order_rollback(site: Path) -> tuple[Release, Order]:
-    """Order a rollback: to the release in use if another is being rolled out or has failed, else to
-    the previous one.
+    """Order a rollback to the previous release.
+
+    If a release is being rolled out or has failed, the rollback leads to the release in use
+    instead.
 
     Raises InvalidRelease and NotStored.
     """

@@ -56,9 +56,7 @@ LABORATORY_KEYS = (
 A site has its real ones.
 """
 CODE_AND_FOLDER_KEYS = ("fit.network*", "fit.facts*", "fit.folder")
-"""Patterns of the keys that a site refuses, because they choose code or a folder for a training
-job.
-"""
+"""Patterns of the keys that a site refuses, because they choose a job's code or folder."""
 
 
 def read_site_config(site: Path) -> str:
@@ -161,13 +159,12 @@ def drop_unreadable_keys(before: str, after: str) -> str:
 
 
 def format_site_config(scenario: Scenario) -> str:
-    """The shortest text from which `parse_site_config` and `load_scenario` both give this scenario."""
+    """The shortest text for which `parse_site_config` and `load_scenario` give this scenario."""
     return tomli_w.dumps(_shorten(scenario))
 
 
 def rename_old_keys(text: str) -> str:
-    """A configuration with the keys that `--set` takes now, even if an older version has written
-    it.
+    """A configuration with the keys that `--set` takes, even if an older version has written it.
 
     Raises InvalidConfig.
     """
@@ -226,8 +223,9 @@ def select_keys(keys: dict[str, str], patterns: Sequence[str]) -> list[str]:
 
 
 def check_change(before: str, after: str) -> None:
-    """Raise InvalidConfig if a change sets a key that would have no effect on a site, or one that
-    names a file or code.
+    """Raise InvalidConfig if a change has no effect on a site, or names a file or code.
+
+    A single key without effect is enough.
     """
     values = dict(list_values(after).items() - list_values(before).items())
     scenario = parse_site_config(after)
@@ -292,9 +290,7 @@ def _shorten(scenario: Scenario) -> Tables:
 
 
 def _omit_defaults(value: Any, base: Tables) -> Any:
-    """A configuration as plain data, without the keys that a file may leave out if it extends the
-    tables `base`.
-    """
+    """A configuration as plain data, without the keys that a file extending `base` may omit."""
     if isinstance(value, dict):
         return {name: _omit_defaults(each, {}) for name, each in value.items()}
     if isinstance(value, tuple):

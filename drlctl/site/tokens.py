@@ -1,5 +1,7 @@
-"""Tokens for joining: one word with the controller's address and key, and a secret key that the
-controller admits for a while.
+"""Tokens for joining a site.
+
+A token is one word. It has the controller's address and key, and a secret key that the controller
+admits for a while.
 
 A machine connects with that secret key, so CURVE proves both sides to each other, and the token
 itself is never sent.
@@ -41,7 +43,8 @@ class Token(msgspec.Struct, frozen=True, array_like=True):
 def encode_token(token: Token) -> str:
     """The tier, a dot, and Base64 of the content with a checksum against errors in copying."""
     data = msgspec.msgpack.encode(token)
-    return f"{token.tier}.{base64.urlsafe_b64encode(data + _compute_checksum(data)).decode().rstrip('=')}"
+    encoded = base64.urlsafe_b64encode(data + _compute_checksum(data)).decode().rstrip("=")
+    return f"{token.tier}.{encoded}"
 
 
 def decode_token(text: str) -> Token:

@@ -1,13 +1,12 @@
-"""The explanation of one decision for the dashboard: the candidate decisions with their
-predictions, and the outcome.
+"""The dashboard's explanation of one decision: the candidates, their predictions and the outcome.
 
 A device reports no predictions, so the controller computes them again from two parts of a request:
-    origin    the observation, and the reason why the policy or a rule decided
+    origin    the observation, and the reason why the policy or a heuristic decided
     basis     the policy, and the speeds and the drift of the device
 Drift means that measured times differ from those that the policy expects. If it is large, the queue
-price decides: a rule that counts a request's cost and the delay of later ones. Only the reasons
-"policy" and "drift" get candidates. A policy may have a named policy: a rule, class or agent that
-decides in place of its network.
+price decides: a heuristic that counts a request's cost and the delay of later ones. Only the
+reasons "policy" and "drift" get candidates. A policy may have a named policy: a heuristic, class or
+agent that decides in place of its network.
 """
 
 from __future__ import annotations
@@ -44,9 +43,7 @@ class Candidate(msgspec.Struct, frozen=True, kw_only=True):
     latency_s: float
     accuracy: float
     has_labels: bool
-    """False if the profile's reference is the full model itself, so that `accuracy` is the
-    agreement with it.
-    """
+    """False if the profile's reference is the full model, and `accuracy` the agreement with it."""
     cost: float
     """The cost of a response with this latency, which compares with a measured cost."""
     total: float

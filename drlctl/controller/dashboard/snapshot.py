@@ -91,13 +91,9 @@ def take_snapshot(supervisor: Supervisor) -> Snapshot:
     problems = supervisor.find_problems(time.monotonic())
     worst = shorten_problems(problems)
     misses = Counter(request.device for request in recent if request.ended.status != "ok")
-    shown = _choose_worst(
-        devices,
-        [
-            *(problem.machine for problem in (*worst, *problems)),
-            *(name for name, _ in misses.most_common()),
-        ],
-    )
+    troubled = [problem.machine for problem in (*worst, *problems)]
+    troubled += [name for name, _ in misses.most_common()]
+    shown = _choose_worst(devices, troubled)
     return Snapshot(
         trained_for={
             model: policy.bundle.manifest.provenance.hardware.describe()
@@ -169,7 +165,7 @@ def make_row(request: Request, policies: Mapping[str, ModelPolicy]) -> RequestRo
 
 
 def describe_decider(request: Request) -> str:
-    """The policy, rule or client whose decision was carried out."""
+    """The policy, heuristic or client whose decision was carried out."""
     by = request.ended.decided_by
     if by != "fallback":
         return {
@@ -181,5 +177,5 @@ def describe_decider(request: Request) -> str:
     if request.origin is None:
         return "the fallback"
 
-    rule = "the queue-price heuristic" if request.origin.reason == "drift" else "the fallback"
-    return f"{rule} ({request.origin.reason.replace('_', ' ')})"
+    decider = "the queue-price heuristic" if request.origin.reason == "drift" else "the fallback"
+    return f"{decider} ({request.origin.reason.replace('_', ' ')})"

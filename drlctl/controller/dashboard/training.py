@@ -1,5 +1,6 @@
-"""The dashboard's curves of the site's latest training job, from the file that
-drlctl/workflows/jobs/site_job.py writes in each round.
+"""The dashboard's curves of the site's latest training job.
+
+They come from the file that drlctl/workflows/jobs/site_job.py writes in each round.
 """
 
 from __future__ import annotations

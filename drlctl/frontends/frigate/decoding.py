@@ -1,5 +1,6 @@
-"""The objects that Frigate finds in the outputs of its five types of ONNX models, as rows of
-runtime/inference/boxes.py.
+"""The objects that Frigate finds in the outputs of its five types of ONNX models.
+
+They are returned as the rows of runtime/inference/boxes.py.
 
 Source: frigate/util/model.py and frigate/detectors/plugins/onnx.py of Frigate 0.18.
 
@@ -25,9 +26,7 @@ LAYOUTS_OF_TYPE = {
     "dfine": ("torchvision",),
     "rfdetr": ("detr", "rt-detr"),
 }
-"""Frigate's `model_type` -> the layouts of runtime/inference/boxes.py that it covers, the default
-first.
-"""
+"""Frigate's `model_type` -> its layouts in runtime/inference/boxes.py, the default first."""
 
 
 def decode_outputs(outputs: Sequence[np.ndarray], model_type: str, size: Size) -> np.ndarray:

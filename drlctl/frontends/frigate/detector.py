@@ -74,9 +74,7 @@ class Detector:
         self._client = client
         self._received = ReceivedModels(config.received) if config.received is not None else None
         self._missing: tuple[str, float, str] = ("", -math.inf, "")
-        """The last model that the device did not have, the time until which that is cached, and the
-        error message.
-        """
+        """The last model that the device lacked, until when that is cached, and the error."""
 
     def handshake(self, file_name: str) -> bytes:
         """Tell whether the model is there.

@@ -2,7 +2,8 @@
 
     model_request, model_name            -->  JSON: model_available, model_loaded
     model_data, model_name, and the file -->  JSON: model_saved, model_loaded
-    shape, dtype, model_type, and a tensor -> float32 [20, 6]: class, score, y1, x1, y2, x2 in 0..1; the best first, then zeros
+    shape, dtype, model_type, and a tensor -> float32 [20, 6]: class, score, y1, x1, y2, x2 in 0..1;
+                                              the best first, then zeros
 
 The rows of a response that is not exact follow a JSON header, which says what produced them.
 
@@ -98,8 +99,10 @@ def to_image(tensor: np.ndarray, manifest: Manifest) -> np.ndarray:
 
 
 def to_rows(objects: np.ndarray, height: int, width: int) -> bytes:
-    """Objects as x1, y1, x2, y2 in pixels, class and probability, the most likely first ->
-    Frigate's reply.
+    """Frigate's reply for these objects.
+
+    Each object is x1, y1, x2, y2 in pixels, its class and its probability. The most likely one
+    comes first.
     """
     rows = np.zeros((NUM_ROWS, 6), np.float32)
     for row, (x1, y1, x2, y2, number, probability) in zip(rows, objects, strict=False):

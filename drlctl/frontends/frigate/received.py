@@ -46,12 +46,8 @@ class ReceivedModels:
         try:
             # The file has all its weights (`{}`), and there are no inputs for a trial run (`list`
             # makes an empty one).
-            session = ProviderSession(
-                Graph(
-                    file_name, content, {}, list, TierConfig().choose_threads(count_usable_cores())
-                ),
-                (CPU,),
-            )
+            threads = TierConfig().choose_threads(count_usable_cores())
+            session = ProviderSession(Graph(file_name, content, {}, list, threads), (CPU,))
         except Exception as exc:  # the errors of ONNX Runtime have no common base
             raise InvalidModel(
                 f"Frigate's file is no ONNX model that can be loaded: {exc}"

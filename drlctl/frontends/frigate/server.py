@@ -1,7 +1,7 @@
 """The socket for Frigate's plugin, and the time limits of its requests.
 
 The plugin has one request under way. It never asks again after a failed first handshake, and it
-treats a late reply as no objects. So every request gets a reply in time, also while the device is
+treats a late reply as no objects. So every request gets a reply on time, also while the device is
 away. The protocol cannot report errors, so they are logged. Frames do not name their model. One
 from a connection without a handshake gets no reply, which makes the plugin repeat the handshake.
 The exception is a server with one model for all frames that accepts no files: it answers such a
@@ -133,8 +133,9 @@ class FrigateServer:
     def _plan_work(
         self, file_name: str, header: Header, content: Frame, now_s: float
     ) -> tuple[Callable[[], list[bytes]], float, bytes]:
-        """The function that makes the reply, its time limit, and the reply to send if it fails or
-        is late.
+        """The function that makes the reply, its time limit, and the reply if it fails.
+
+        The last is also sent if the function is late.
         """
         if header.model_request:
             return (

@@ -1,1 +1,1 @@
-"""The HTTP frontend: the Open Inference Protocol, image files, and a page on which to try an image."""
+"""The HTTP frontend: the Open Inference Protocol, image files, and a page to try an image."""

@@ -101,6 +101,8 @@ _READER = ThreadPoolExecutor(1, "json")
 _TEXTS = re.compile(rb'"BYTES"|\\')
 """Matches the datatype of texts in JSON, and any escape that could hide it."""
 _INDEX = "/v2/repository/index"
+_SERVER_PATHS = ("/v2", "/v2/health/live", "/v2/health/ready", "/v2/models", _INDEX)
+"""The paths that do not belong to one model."""
 _MODEL_PATH = re.compile(
     r"/v2/models/(?P<name>[^/]+)(?:/versions/(?:1|(?P<version>[^/]+)))?(?:/(?P<action>ready|config|infer))?"
 )
@@ -141,12 +143,9 @@ class InferenceApi:
         body = bytearray()
         device = None
         try:
-            if (
-                match is None
-                or match["action"] != "infer"
-                or request.method != "POST"
-                or (device := self.device) is None
-            ):
+            if match is not None and match["action"] == "infer" and request.method == "POST":
+                device = self.device
+            if match is None or device is None:
                 return self._describe(request.method, path, match)
             await self._receive(request, body)
             if self._num_unanswered >= MAX_UNANSWERED and not device.make_room():
@@ -157,11 +156,7 @@ class InferenceApi:
             finally:
                 self._num_unanswered -= 1
         except (_Refusal, DrlctlError) as exc:
-            status = (
-                exc.status
-                if isinstance(exc, _Refusal)
-                else next(status for kind, status in _STATUSES if isinstance(exc, kind))
-            )
+            status = _choose_status(exc)
             # The device has not seen this failure, but its health must.
             if device and not isinstance(exc, RequestFailed):
                 device.count_refusal("bad_input" if status < 500 else "overload")
@@ -171,55 +166,31 @@ class InferenceApi:
 
     def _describe(self, method: str, path: str, match: re.Match[str] | None) -> HttpResponse:
         """The response to any request that causes no inference."""
-        is_inference = match is not None and match["action"] == "infer"
-        if match is None and path not in (
-            "/v2",
-            "/v2/health/live",
-            "/v2/health/ready",
-            "/v2/models",
-            _INDEX,
-        ):
+        if match is None and path not in _SERVER_PATHS:
             raise _Refusal(
                 404,
                 "expected /v2, /v2/health/live, /v2/health/ready, /v2/models, or /v2/models/NAME"
                 " with /ready or /infer",
             )
-        if method not in (
-            allowed := ("POST",) if is_inference or path == _INDEX else ("GET", "HEAD")
-        ):
+        is_inference = match is not None and match["action"] == "infer"
+        allowed = ("POST",) if is_inference or path == _INDEX else ("GET", "HEAD")
+        if method not in allowed:
             return make_api_error(
                 405, f"expected {allowed[0]}, got {method}", {"Allow": ", ".join(allowed)}
             )
         if path == "/v2":
+            extensions = ["binary_tensor_data", "classification"]
             return _respond_json(
-                {
-                    "name": "drlctl",
-                    "version": SOFTWARE_VERSION,
-                    "extensions": ["binary_tensor_data", "classification"],
-                }
+                {"name": "drlctl", "version": SOFTWARE_VERSION, "extensions": extensions}
             )
         if path == "/v2/health/live":
             return _respond_json({"live": True})
+
         if self.device is None:
             raise _Refusal(503, "the device is starting or stopping")
-        if path == "/v2/health/ready" and self.device.is_sick:
-            raise _Refusal(503, "the device cannot compute; see `drlctl status`")
-        if path == "/v2/models":
-            return _respond_json({"models": self.device.model_names})
-        if path == _INDEX:
-            return _respond_json(
-                [
-                    {"name": name, "version": "1", "state": "READY"}
-                    for name in self.device.model_names
-                ]
-            )
-        if match is not None:
-            manifest = _find_model(self.device, match).manifest
-            if match["action"] != "ready":
-                return _respond_json(
-                    describe_config(manifest) if match["action"] else describe_model(manifest)
-                )
-        return _respond_json({"ready": True})
+        if match is None:
+            return _respond_json(_describe_device(self.device, path))
+        return _respond_json(_describe_served_model(self.device, match))
 
     async def _receive(self, request: HttpRequest, body: bytearray) -> None:
         """Fill the body, and count it for the limit of memory."""
@@ -265,6 +236,35 @@ class InferenceApi:
                 body.clear()
                 return True
         return False
+
+
+def _choose_status(error: _Refusal | DrlctlError) -> int:
+    """The HTTP status for a failure."""
+    if isinstance(error, _Refusal):
+        return error.status
+    return next(status for kind, status in _STATUSES if isinstance(error, kind))
+
+
+def _describe_device(device: LocalDevice, path: str) -> object:
+    """The JSON of /v2/models, /v2/repository/index or /v2/health/ready."""
+    if path == "/v2/models":
+        return {"models": device.model_names}
+    if path == _INDEX:
+        return [{"name": name, "version": "1", "state": "READY"} for name in device.model_names]
+
+    if device.is_sick:
+        raise _Refusal(503, "the device cannot compute; see `drlctl status`")
+    return {"ready": True}
+
+
+def _describe_served_model(device: LocalDevice, path: re.Match[str]) -> object:
+    """The JSON of a model's path: its metadata, its configuration, or that it is ready."""
+    manifest = _find_model(device, path).manifest
+    if path["action"] == "ready":
+        return {"ready": True}
+    if path["action"]:
+        return describe_config(manifest)
+    return describe_model(manifest)
 
 
 async def _read_parts(request: HttpRequest) -> AsyncIterator[bytes | bytearray]:
@@ -325,8 +325,9 @@ async def _infer(
 async def _prepare(
     device: LocalDevice, path: re.Match[str], request: HttpRequest, body: bytearray
 ) -> tuple[InferenceRequest | None, PreparedRequest]:
-    """The JSON of a request, and the request for the version whose turn it is, or else for another
-    one that takes the input.
+    """The JSON of a request, and the request as it goes to the device.
+
+    It is prepared for the version whose turn it is, or else for another one that takes the input.
     """
     others = [] if path["version"] else device.list_rollout_versions(path["name"])
     options = _read_query(request.query, path["name"])
@@ -360,8 +361,10 @@ async def _prepare(
 async def _prepare_in_thread(
     device: LocalDevice, prepare: Callable[[], PreparedRequest], data: Data, manifest: Manifest
 ) -> PreparedRequest:
-    """Before a native decoder reads an image in this process, the worker process shows that the
-    file does not crash it.
+    """Call `prepare` in a thread.
+
+    Before a native decoder reads an image in this process, the worker process shows that the file
+    does not crash it.
     """
     if isinstance(data, np.ndarray) and is_file_array(data, manifest):
         data = data.tobytes()
@@ -388,29 +391,17 @@ async def _parse_body(
     A text, an image or a WAV file has none of the protocol's JSON.
     """
     json_bytes = _read_length(request, JSON_LENGTH)
-    is_text = manifest.text is not None and request.headers.get("content-type", "").startswith(
-        "text/plain"
-    )
-    if json_bytes is None and (is_text or not body[:1024].lstrip().startswith(b"{")):
-        if not body:
-            raise InvalidInput(
-                "the body is empty; send a file, such as with `curl --data-binary @photo.jpg`, or"
-                " JSON with `inputs`"
-            )
-        if request.headers.get("content-type", "").startswith("multipart/"):
-            raise _Refusal(
-                415,
-                "forms are not supported; send the file as the whole body, such as with `curl"
-                " --data-binary @photo.jpg`",
-            )
-        return None, body
-    may_have_texts = (
-        manifest.text is not None and json_bytes is None and len(body) <= SMALL_BODY_BYTES
-    )
-    if may_have_texts and (texts := read_plain_texts(body)):
-        return None, texts
+    if json_bytes is None:
+        if _is_whole_input(request, body, manifest):
+            _check_whole_input(request, body)
+            return None, body
 
-    json_bytes = len(body) if json_bytes is None else json_bytes
+        may_have_texts = manifest.text is not None and len(body) <= SMALL_BODY_BYTES
+        texts = read_plain_texts(body) if may_have_texts else None
+        if texts:
+            return None, texts
+        json_bytes = len(body)
+
     if json_bytes > len(body):
         raise InvalidInput(
             f"Inference-Header-Content-Length is {json_bytes}, but the body has {len(body)} bytes"
@@ -419,13 +410,47 @@ async def _parse_body(
         raise _Refusal(
             413, f"the JSON has at most {MAX_JSON_BYTES} bytes; send large tensors as binary data"
         )
-    parts = memoryview(body)[:json_bytes], memoryview(body)[json_bytes:], manifest
-    # Binary numbers and files need no parsing, but binary texts do.
-    if len(body) <= QUICK_JSON_BYTES or (
-        json_bytes <= QUICK_JSON_BYTES and (takes_files(manifest) or not _TEXTS.search(parts[0]))
+
+    text = memoryview(body)[:json_bytes]
+    binary = memoryview(body)[json_bytes:]
+    if _is_quick_to_parse(text, len(body), manifest):
+        return read_request(text, binary, manifest)
+    return await asyncio.wrap_future(_READER.submit(read_request, text, binary, manifest))
+
+
+def _is_whole_input(request: HttpRequest, body: bytearray, manifest: Manifest) -> bool:
+    """Whether the body is itself the input: plain text for a model of texts, or no JSON object."""
+    if manifest.text is not None and request.headers.get("content-type", "").startswith(
+        "text/plain"
     ):
-        return read_request(*parts)
-    return await asyncio.wrap_future(_READER.submit(read_request, *parts))
+        return True
+    return not body[:1024].lstrip().startswith(b"{")
+
+
+def _check_whole_input(request: HttpRequest, body: bytearray) -> None:
+    """Refuse a body that is empty, or that is a form instead of a file."""
+    if not body:
+        raise InvalidInput(
+            "the body is empty; send a file, such as with `curl --data-binary @photo.jpg`, or"
+            " JSON with `inputs`"
+        )
+    if request.headers.get("content-type", "").startswith("multipart/"):
+        raise _Refusal(
+            415,
+            "forms are not supported; send the file as the whole body, such as with `curl"
+            " --data-binary @photo.jpg`",
+        )
+
+
+def _is_quick_to_parse(text: memoryview, body_bytes: int, manifest: Manifest) -> bool:
+    """Whether a body that begins with the JSON `text` may be parsed in the event loop."""
+    if body_bytes <= QUICK_JSON_BYTES:
+        return True
+    if len(text) > QUICK_JSON_BYTES:
+        return False
+
+    # Binary numbers and files need no parsing, but binary texts do.
+    return takes_files(manifest) or not _TEXTS.search(text)
 
 
 @lru_cache(maxsize=32)

@@ -37,9 +37,7 @@ class HttpFrontend:
         self.address = self._server.address
 
     async def _control(self, url: str, request: HttpRequest) -> HttpResponse:
-        """Let the playground validate and apply a change, and give the uplink the bandwidth in its
-        settings.
-        """
+        """Let the playground validate and apply a change, and throttle the uplink as it says."""
         response = await forward(url, request, RELEASE_S)
         if response.status != 200 or isinstance(response.body, bytes):
             return response

@@ -1,5 +1,4 @@
-"""The web page of a device, on which a user drops an image to see the model's response. try.js
-implements that.
+"""The web page of a device, on which a user drops an image to see the response (try.js).
 
 If the device is given the address of a controller's pages, as under `drlctl up`, it serves the
 controller's dashboard with try.js added. It then forwards the paths in OF_CONTROLLER to the

@@ -94,7 +94,7 @@ def move_between(source: NodeLoop, target: NodeLoop, wait_s: float = 60.0) -> Mo
         source.machine.node.get_feature(Service).moved_to = target.address
 
     with Context() as context:
-        return move(context, source.address, target.address, wait_s, print, release)
+        return move(context, source.address, target.address, wait_s, tell=print, release=release)
 
 
 def wait_for(device: Session, edge: NodeLoop, state: str) -> None:
