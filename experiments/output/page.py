@@ -1,5 +1,6 @@
-"""A report as one HTML page without scripts or external files, for wide and narrow screens, dark
-mode and print.
+"""A report as one HTML page without scripts or external files.
+
+It suits wide and narrow screens, dark mode and print.
 """
 
 from __future__ import annotations
@@ -27,46 +28,62 @@ from drlctl.runtime.host.safe_text import make_printable
 from drlctl.runtime.storage.files import write_atomically
 
 STYLE = """
-:root { color-scheme: light dark; --paper: #ffffff; --panel: #f5f6f8; --ink: #1b1f24; --soft: #59636e; --line: #d9dee4;
+:root { color-scheme: light dark; --paper: #ffffff; --panel: #f5f6f8; --ink: #1b1f24;\
+ --soft: #59636e; --line: #d9dee4;
   --good: #1a7f4b; --mark: #fdeee4; }
-@media screen and (prefers-color-scheme: dark) { :root { --paper: #171b21; --panel: #1f252d; --ink: #e6e9ee; --soft: #a3adba;
+@media screen and (prefers-color-scheme: dark) { :root { --paper: #171b21; --panel: #1f252d;\
+ --ink: #e6e9ee; --soft: #a3adba;
   --line: #333b46; --good: #5cc78e; --mark: #33241a; } }
 * { box-sizing: border-box; }
 body { margin: 0; background: var(--paper); color: var(--ink); overflow-wrap: break-word;
   font: 16px/1.5 system-ui, -apple-system, "Segoe UI", Roboto, "DejaVu Sans", sans-serif; }
 main { max-width: 74rem; margin: 0 auto; padding: 1.5rem 1.25rem 4rem; }
 h1 { font-size: 1.6rem; line-height: 1.25; margin: 0 0 .25rem; }
-h2 { font-size: 1.2rem; margin: 2.4rem 0 .5rem; padding-top: .6rem; border-top: 1px solid var(--line); }
+h2 { font-size: 1.2rem; margin: 2.4rem 0 .5rem; padding-top: .6rem;\
+ border-top: 1px solid var(--line); }
 h3 { font-size: 1rem; margin: 0 0 .4rem; }
 p { margin: .4rem 0; max-width: 52rem; }
 ul { margin: .3rem 0; padding-left: 1.15rem; }
 li { margin: .2rem 0; }
 .soft, figcaption, small { color: var(--soft); font-size: .9rem; }
-.headline { font-size: 1.15rem; font-weight: 600; border-left: .3rem solid var(--ink); padding: .5rem 0 .5rem .9rem; margin: 1.2rem 0; }
-.columns { display: grid; grid-template-columns: repeat(auto-fit, minmax(min(28rem, 100%), 1fr)); gap: 1.2rem; }
-.note { background: var(--panel); border-left: .3rem solid var(--soft); padding: .6rem 1rem; margin: 1rem 0; font-size: .94rem; }
+.headline { font-size: 1.15rem; font-weight: 600; border-left: .3rem solid var(--ink);\
+ padding: .5rem 0 .5rem .9rem; margin: 1.2rem 0; }
+.columns { display: grid; grid-template-columns: repeat(auto-fit, minmax(min(28rem, 100%), 1fr));\
+ gap: 1.2rem; }
+.note { background: var(--panel); border-left: .3rem solid var(--soft); padding: .6rem 1rem;\
+ margin: 1rem 0; font-size: .94rem; }
 .scroll { overflow-x: auto; margin: .6rem 0; }
-table { border-collapse: collapse; font-size: .86rem; font-variant-numeric: tabular-nums; min-width: 100%; }
-th, td { padding: .38rem .5rem; text-align: right; white-space: nowrap; border-bottom: 1px solid var(--line);
+table { border-collapse: collapse; font-size: .86rem; font-variant-numeric: tabular-nums;\
+ min-width: 100%; }
+th, td { padding: .38rem .5rem; text-align: right; white-space: nowrap;\
+ border-bottom: 1px solid var(--line);
   vertical-align: top; }
 th:first-child, td:first-child, .text { text-align: left; }
 td.prose { white-space: normal; min-width: 14rem; }
-thead th { border-bottom: 2px solid var(--soft); font-weight: 600; vertical-align: bottom; white-space: normal; }
+thead th { border-bottom: 2px solid var(--soft); font-weight: 600; vertical-align: bottom;\
+ white-space: normal; }
 th:first-child, td:first-child { position: sticky; left: 0; background: var(--paper); }
-tr.learned, tr.learned td:first-child { background: var(--mark); } tr.learned td:first-child { font-weight: 700; }
-b.best { text-decoration: underline; text-decoration-color: var(--good); text-underline-offset: .2em; }
+tr.learned, tr.learned td:first-child { background: var(--mark); }\
+ tr.learned td:first-child { font-weight: 700; }
+b.best { text-decoration: underline; text-decoration-color: var(--good);\
+ text-underline-offset: .2em; }
 td small { display: block; font-size: .92em; }
-.swatch { display: inline-block; width: .75rem; height: .75rem; border-radius: .15rem; margin-right: .5rem; }
+.swatch { display: inline-block; width: .75rem; height: .75rem; border-radius: .15rem;\
+ margin-right: .5rem; }
 figure { margin: .6rem 0 0; min-width: 0; max-width: 62rem; }
 .columns figure { max-width: 34rem; }
 figure img { display: block; width: 100%; height: auto; margin: 0 0 .3rem; border-radius: .3rem; }
 pre, code { font-family: ui-monospace, "DejaVu Sans Mono", Consolas, monospace; font-size: .86rem; }
-pre { background: var(--panel); border: 1px solid var(--line); border-radius: .4rem; padding: .6rem .8rem;
+pre { background: var(--panel); border: 1px solid var(--line); border-radius: .4rem;\
+ padding: .6rem .8rem;
   white-space: pre-wrap; overflow-wrap: anywhere; }
-dl { display: grid; grid-template-columns: max-content 1fr; gap: .15rem 1rem; font-size: .92rem; margin: .6rem 0; }
+dl { display: grid; grid-template-columns: max-content 1fr; gap: .15rem 1rem; font-size: .92rem;\
+ margin: .6rem 0; }
 dt { color: var(--soft); } dd { margin: 0; overflow-wrap: anywhere; }
-@media print { body { font-size: 11pt; } main { max-width: none; padding: 0; } figure, tr { break-inside: avoid; }
-  h2 { break-after: avoid; } .scroll { overflow: visible; } table { font-size: 7.5pt; } th, td { padding: .2rem .3rem; }
+@media print { body { font-size: 11pt; } main { max-width: none; padding: 0; }\
+ figure, tr { break-inside: avoid; }
+  h2 { break-after: avoid; } .scroll { overflow: visible; } table { font-size: 7.5pt; }\
+ th, td { padding: .2rem .3rem; }
   .swatch, tr.learned { print-color-adjust: exact; } }
 """
 MAX_COLUMNS = 13
@@ -122,13 +139,8 @@ def _render_block(block: Block, images: Mapping[str, bytes]) -> str:
         case Text():
             return _render_text(block) if block.lines else ""
         case Facts(pairs=pairs):
-            return (
-                "<dl>"
-                + "".join(
-                    _render_tag("dt", name) + _render_tag("dd", value) for name, value in pairs
-                )
-                + "</dl>"
-            )
+            items = (_render_tag("dt", name) + _render_tag("dd", value) for name, value in pairs)
+            return f"<dl>{''.join(items)}</dl>"
         case Grid():
             return _render_table(block)
         case Plot(name=name):
@@ -153,7 +165,9 @@ def _render_text(text: Text) -> str:
 def _render_figure(plot: Plot, png: bytes) -> str:
     description = _escape_text(f"{plot.title}. {plot.caption}")
     image = f'<img src="data:image/png;base64,{b64encode(png).decode()}" alt="{description}">'
-    return f"<figure>{_render_tag('h3', plot.title)}{image}{_render_tag('figcaption', plot.caption)}</figure>\n"
+    title = _render_tag("h3", plot.title)
+    caption = _render_tag("figcaption", plot.caption)
+    return f"<figure>{title}{image}{caption}</figure>\n"
 
 
 def _render_table(grid: Grid) -> str:
@@ -163,16 +177,8 @@ def _render_table(grid: Grid) -> str:
     """
     if len(grid.header) > MAX_COLUMNS:
         middle = len(grid.header) // 2 + 1
-        return "".join(
-            _render_table(
-                replace(
-                    grid,
-                    header=(grid.header[0], *grid.header[half]),
-                    rows=tuple((row[0], *row[half]) for row in grid.rows),
-                )
-            )
-            for half in (slice(1, middle), slice(middle, None))
-        )
+        halves = (slice(1, middle), slice(middle, None))
+        return "".join(_render_table(_select_columns(grid, half)) for half in halves)
 
     kinds = [
         "text prose" if title and title == grid.prose else "" if grid.is_numeric(index) else "text"
@@ -193,6 +199,15 @@ def _render_table(grid: Grid) -> str:
     return (
         f'<div class="scroll"><table>\n<thead><tr>{head}</tr></thead>\n<tbody>\n{body}</tbody>\n'
         "</table></div>"
+    )
+
+
+def _select_columns(grid: Grid, columns: slice) -> Grid:
+    """The table with only its first column and these others."""
+    return replace(
+        grid,
+        header=(grid.header[0], *grid.header[columns]),
+        rows=tuple((row[0], *row[columns]) for row in grid.rows),
     )
 
 

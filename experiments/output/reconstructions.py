@@ -1,4 +1,4 @@
-"""Images beside their reconstructions by an attacker at each cut."""
+"""Images beside their reconstructions by an attacker at each partition point."""
 
 from __future__ import annotations
 
@@ -15,8 +15,9 @@ LABEL_INCHES = 0.75
 def write_reconstructions(
     stem: Path, originals: np.ndarray, rows: Sequence[tuple[str, np.ndarray]]
 ) -> None:
-    """Write a figure of originals [N, C, H, W] and, below them, a labelled row of reconstructions
-    for each cut; values in 0..1.
+    """Write a figure of the originals, and below them a labelled row for each partition point.
+
+    The originals and the reconstructions in each row are [N, C, H, W], with values in 0..1.
 
     Files and errors as `write_figure`.
     """
@@ -40,7 +41,5 @@ def _draw_grid(rows: Sequence[tuple[str, np.ndarray]], num: int) -> Figure:
 
 
 def _to_channels_last(image: np.ndarray) -> np.ndarray:
-    """Convert [C, H, W] for matplotlib: to [H, W, 3] if there are three channels, else to the first
-    channel, [H, W].
-    """
+    """Convert [C, H, W] to [H, W, 3] if it has three channels, else to its first channel [H, W]."""
     return np.asarray(image.transpose(1, 2, 0) if len(image) == 3 else image[0])

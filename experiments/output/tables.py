@@ -1,5 +1,6 @@
-"""The tables of a report as files: each `Sheet` as CSV that pandas reads, and each named `Grid` as
-LaTeX.
+"""The tables of a report as files: each `Sheet` as CSV, and each named `Grid` as LaTeX.
+
+pandas can read the CSV files.
 
 Nested values become columns. For example, `{"link_bytes": [7, 0]}` gives the columns
 `link_bytes.uplink` and `link_bytes.wan`.
@@ -111,10 +112,6 @@ def _escape_cell(value: Any) -> Any:
 
 def _escape_latex(text: str) -> str:
     text = make_printable(text)
-    return _MINUS.sub(
-        "$-$",
-        _SPECIAL.sub(
-            lambda found: f"\\{found[0]}",
-            text.replace("\\", "/").replace("~", " ").replace("^", ""),
-        ),
-    )
+    text = text.replace("\\", "/").replace("~", " ").replace("^", "")
+    text = _SPECIAL.sub(lambda found: f"\\{found[0]}", text)
+    return _MINUS.sub("$-$", text)

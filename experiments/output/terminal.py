@@ -9,12 +9,16 @@ import shutil
 import sys
 import textwrap
 from collections.abc import Iterable, Sequence
-from typing import TextIO
+from typing import TYPE_CHECKING, TextIO
 
 from msgspec.structs import replace
 
 from drlctl.experiments.output.report import Facts, Grid, Report, Text
 from drlctl.runtime.host.safe_text import make_printable
+
+if TYPE_CHECKING:
+    from rich.console import JustifyMethod
+    from rich.table import Table
 
 GAP = 2
 """Blanks between two columns."""
@@ -23,8 +27,9 @@ PROSE_CHARS = 24
 
 
 def print_report(report: Report, file: TextIO | None = None, *, wide: bool = False) -> None:
-    """Print the text and the tables of a report, with an empty line in place of each heading; all
-    columns if `wide`.
+    """Print the text and the tables of a report, with an empty line in place of each heading.
+
+    With `wide`, tables have all their columns.
     """
     has_begun = False
     for section in report.select_sections("terminal"):
@@ -58,46 +63,68 @@ def print_grid(grid: Grid, file: TextIO | None = None, *, wide: bool = False) ->
     Colour only on a terminal, and not with NO_COLOR.
     """
     from rich.console import Console
-    from rich.table import Table
-    from rich.text import Text as Literally
 
     stream = file or sys.stdout
     rows = tuple(tuple(make_printable(str(cell)) for cell in row) for row in grid.rows)
     grid = replace(grid, header=tuple(map(make_printable, grid.header)), rows=rows)
+
     width = Console(file=stream).width
+    if wide:
+        widths = _measure_widths(grid, whole_titles=True)
+        spare_width = None
+    else:
+        widths = _fit_widths(grid, width)
+        spare_width = max(0, width - _sum_widths(widths))
+
+    console = Console(file=stream, highlight=False, width=10_000)  # nothing is cut or folded
+    with console.capture() as capture:
+        console.print(_build_table(grid, widths, spare_width))
+    stream.write("".join(line.rstrip() + "\n" for line in capture.get().splitlines()))
+
+    left_out = grid.header[len(widths) :]
+    if left_out:
+        stream.write(_fill(f"more columns with --wide: {', '.join(left_out)}", width, "  ") + "\n")
+    stream.flush()
+
+
+def _fit_widths(grid: Grid, width: int) -> list[int]:
+    """The widths of the columns that fit into `width` characters.
+
+    If the table is too wide, the titles are wrapped first. Then columns are dropped from the right,
+    but two always stay.
+    """
     widths = _measure_widths(grid, whole_titles=True)
-    # If the table is too wide, first wrap the titles, and then drop columns from the right.
-    if not wide and _sum_widths(widths) > width:
-        widths = _measure_widths(grid, whole_titles=False)
-        while _sum_widths(widths) > width and len(widths) > 2:
-            widths.pop()
+    if _sum_widths(widths) <= width:
+        return widths
+
+    widths = _measure_widths(grid, whole_titles=False)
+    while _sum_widths(widths) > width and len(widths) > 2:
+        widths.pop()
+    return widths
+
+
+def _build_table(grid: Grid, widths: Sequence[int], spare_width: int | None) -> Table:
+    """A table of rich with the grid's first columns, one for each of `widths`.
+
+    Free text is wrapped to its own width plus `spare_width`; with None, it is not wrapped.
+    """
+    from rich.table import Table
+    from rich.text import Text as Literally
+
     table = Table(box=None, padding=(0, GAP, 0, 0), pad_edge=False, header_style="bold")
     columns = []
     for column, (title, needed) in enumerate(zip(grid.header, widths, strict=False)):
         cells = grid.get_column(column)
-        if title == grid.prose and not wide:
-            # Free text also gets the width that is left over.
-            cells = [_fill(cell, needed + max(0, width - _sum_widths(widths))) for cell in cells]
-        table.add_column(
-            Literally(_fill(title, needed)),
-            justify="right" if grid.is_numeric(column) else "left",
-            no_wrap=True,
-        )
+        if title == grid.prose and spare_width is not None:
+            cells = [_fill(cell, needed + spare_width) for cell in cells]
+        justify: JustifyMethod = "right" if grid.is_numeric(column) else "left"
+        table.add_column(Literally(_fill(title, needed)), justify=justify, no_wrap=True)
         columns.append(cells)
+
     for index, row in enumerate(zip(*columns, strict=True)):
-        table.add_row(
-            *map(Literally, row), style="bold green" if index == grid.emphasised else None
-        )
-    console = Console(file=stream, highlight=False, width=10_000)  # nothing is cut or folded
-    with console.capture() as capture:
-        console.print(table)
-    stream.write("".join(line.rstrip() + "\n" for line in capture.get().splitlines()))
-    if len(widths) < len(grid.header):
-        stream.write(
-            _fill(f"more columns with --wide: {', '.join(grid.header[len(widths) :])}", width, "  ")
-            + "\n"
-        )
-    stream.flush()
+        style = "bold green" if index == grid.emphasised else None
+        table.add_row(*map(Literally, row), style=style)
+    return table
 
 
 def print_lines(lines: Iterable[str], file: TextIO | None = None, *, wrap: bool = False) -> None:
@@ -133,8 +160,9 @@ def _fill(text: str, width: int, indent: str = "") -> str:
 
 
 def _measure_widths(grid: Grid, *, whole_titles: bool) -> list[int]:
-    """Characters that each column needs for its longest cell, and for its title or the longest word
-    in it.
+    """The characters that each column needs for its longest cell and for its title.
+
+    Without `whole_titles`, only the longest word of a title counts.
     """
     widths = []
     for column, title in enumerate(grid.header):

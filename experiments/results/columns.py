@@ -1,5 +1,6 @@
-"""The results of one arm of a comparison, live or simulated: columns by training seed, episode and
-request.
+"""The results of one arm of a comparison: columns by training seed, episode and request.
+
+They may be live or simulated.
 
 An arm is a policy, or one setting of a study. A comparison is a mapping from the names of its arms
 to their `Results`.
@@ -95,9 +96,7 @@ class Results(msgspec.Struct, frozen=True, kw_only=True):
 
     @property
     def num_trainings(self) -> int:
-        """The number of training seeds: 1 unless the arm is a policy that was trained several
-        times.
-        """
+        """The number of training seeds; 1 unless the arm is a policy trained several times."""
         return len(self.columns["cost"])
 
     def get_known(self, name: str) -> FloatArray:
@@ -117,9 +116,7 @@ class Results(msgspec.Struct, frozen=True, kw_only=True):
         return None
 
     def split_by_episode(self, name: str) -> list[FloatArray]:
-        """For each seed, the known values of its requests in order, as means over the training
-        seeds.
-        """
+        """For each seed, the known values of its requests in order, averaged over trainings."""
         return [_drop_unknown(episode) for episode in self.columns[name].mean(axis=0)]
 
     def average_by_training(self, name: str) -> FloatArray:
@@ -158,7 +155,7 @@ def tabulate_records(records: Sequence[Record]) -> Results:
 
 
 def tabulate_arms(records: Iterable[Record]) -> dict[str, Results]:
-    """The results of each policy in the records, in the order in which the policies first appear."""
+    """The results of each policy in the records, in the order of their first appearance."""
     return {name: tabulate_records(group) for name, group in group_by_policy(records).items()}
 
 

@@ -48,9 +48,7 @@ class Difference(msgspec.Struct, frozen=True, kw_only=True):
 
     @property
     def interval(self) -> str:
-        """The interval as text, such as `-22.0% to -5.5%`; `TOO_FEW` if it is too wide to be
-        informative.
-        """
+        """The interval as text, such as `-22.0% to -5.5%`; `TOO_FEW` if it is uninformative."""
         if self.relative is not None and (1 + self.relative.low) * USELESS < 1 + self.relative.high:
             return TOO_FEW
         return f"{self._write(self._shown.low)} to {self._write(self._shown.high)}"
@@ -58,10 +56,9 @@ class Difference(msgspec.Struct, frozen=True, kw_only=True):
     @property
     def phrase(self) -> str:
         """The difference and its interval as text: `-14.4% (95 % interval -22.0% to -5.5%)`."""
-        return (
-            f"{self.text}"
-            f" ({self.interval if self.interval == TOO_FEW else f'95 % interval {self.interval}'})"
-        )
+        if self.interval == TOO_FEW:
+            return f"{self.text} ({TOO_FEW})"
+        return f"{self.text} (95 % interval {self.interval})"
 
     @property
     def saving(self) -> Estimate | None:

@@ -1,5 +1,4 @@
-"""The table of metrics: name, unit, definition and direction of every figure for a group of
-requests.
+"""The table of metrics: the name, unit, definition and direction of each figure about requests.
 
 The summaries, tables and reports of live and simulated comparisons read `METRICS`. To add a metric,
 add a row there and a field of the same name to `Figures`. A new value of each request also needs an
@@ -107,9 +106,7 @@ class Metric(msgspec.Struct, frozen=True, kw_only=True):
     """The name of the metric in sentences."""
     unit: Unit = COUNT
     compute: Callable[[Results], float | None]
-    """Computes the metric from the results of at least one request; returns None if it is not
-    known.
-    """
+    """Computes the metric from the results of at least one request; None if it is not known."""
     better: Literal["less", "more", "neither"] = "less"
     meaning: str = ""
     """An explanation for the legend; empty if the title is enough."""
@@ -149,12 +146,12 @@ def compute_accuracy(results: Results) -> float | None:
     None if the predictions have no labels.
     """
     num_requests = len(results.get_known("cost"))
-    right = results.get_known("right")
-    # `right` is known for failed requests even without labels. So some other request must have it
-    # too, unless all have failed.
-    has_labels = len(right) == num_requests or len(right) > results.get_known("failed").sum()
+    correct = results.get_known("right")
+    # That column is known for failed requests even without labels. So some other request must have
+    # it too, unless all have failed.
+    has_labels = len(correct) == num_requests or len(correct) > results.get_known("failed").sum()
     if has_labels:
-        return float(right.sum() / num_requests)
+        return float(correct.sum() / num_requests)
     return None
 
 
@@ -230,97 +227,173 @@ P50 = _make_percentile(
 )
 P99 = _make_percentile(99, ("policies",))
 METRICS: tuple[Metric, ...] = (
-    Metric(key="requests", name="requests", compute=lambda results: len(results.get_known("cost")), better="neither", shown_in=()),
-    Metric(key="cost_mean", column="cost", name="cost", unit=COST, compute=_make_mean("cost"), shown_in=("policies",)),
     Metric(
-        key="worst_device_cost", column="worst device", name="cost of the worst device", unit=COST, compute=find_worst_device_cost,
-        meaning=(
-"the highest mean cost of one device in an episode, as a mean over the episodes"
-), shown_in=("policies",),
+        key="requests",
+        name="requests",
+        compute=lambda results: len(results.get_known("cost")),
+        better="neither",
+        shown_in=(),
+    ),
+    Metric(
+        key="cost_mean",
+        column="cost",
+        name="cost",
+        unit=COST,
+        compute=_make_mean("cost"),
+        shown_in=("policies",),
+    ),
+    Metric(
+        key="worst_device_cost",
+        column="worst device",
+        name="cost of the worst device",
+        unit=COST,
+        compute=find_worst_device_cost,
+        meaning="the highest mean cost of one device in an episode, as a mean over the episodes",
+        shown_in=("policies",),
     ),
     P50,
     _make_percentile(95, ("techniques",)),
     P99,
     Metric(
-        key="miss_fraction", column="missed", name="missed deadlines", unit=PERCENT, compute=_make_mean("miss"),
+        key="miss_fraction",
+        column="missed",
+        name="missed deadlines",
+        unit=PERCENT,
+        compute=_make_mean("miss"),
         meaning="SLO violations: requests that failed, or whose response reached the client late",
         shown_in=("policies",),
     ),
     Metric(
-        key="failed", column="failed", name="failed requests", compute=_make_count("failed"),
+        key="failed",
+        column="failed",
+        name="failed requests",
+        compute=_make_count("failed"),
         meaning="requests that never got a response",
     ),
     Metric(
-        key="accuracy", column="accuracy", name="accuracy", unit=PERCENT, compute=compute_accuracy, better="more",
+        key="accuracy",
+        column="accuracy",
+        name="accuracy",
+        unit=PERCENT,
+        compute=compute_accuracy,
+        better="more",
         meaning=(
-"correct predictions per request; a failed request counts as wrong; without labels,"
-        " the full model is the judge"
-),
+            "correct predictions per request; a failed request counts as wrong; without labels,"
+            " the full model is the judge"
+        ),
     ),
     Metric(
-        key="replaced_fraction", column="replaced", name="replaced decisions", unit=PERCENT, compute=_make_mean("replaced"),
-        better="neither", meaning=(
-"requests whose decision broke a rule of the owner, and became the nearest allowed one"
-),
+        key="replaced_fraction",
+        column="replaced",
+        name="replaced decisions",
+        unit=PERCENT,
+        compute=_make_mean("replaced"),
+        better="neither",
+        meaning=(
+            "requests whose decision broke a rule of the owner, and became the nearest allowed one"
+        ),
         shown_in=("policies",),
     ),
     Metric(
-        key="energy_joules_mean", column="energy", name="device energy", unit=MJ, compute=_make_mean("energy_joules"),
+        key="energy_joules_mean",
+        column="energy",
+        name="device energy",
+        unit=MJ,
+        compute=_make_mean("energy_joules"),
         meaning="of the device per request, MODELLED",
     ),
     Metric(
-        key="uplink_bytes_mean", column="uplink", name="uplink bytes", unit=KB, compute=_make_mean("uplink_bytes"),
+        key="uplink_bytes_mean",
+        column="uplink",
+        name="uplink bytes",
+        unit=KB,
+        compute=_make_mean("uplink_bytes"),
         meaning="sent up per request, headers included",
     ),
-    Metric(key="wan_bytes_mean", column="wan", name="WAN bytes", unit=KB, compute=_make_mean("wan_bytes"), shown_in=("techniques",)),
     Metric(
-        key="downlink_bytes_mean", name="downlink bytes", unit=KB, compute=_make_mean("downlink_bytes"),
-        meaning="sent down to the device per request", shown_in=(),
+        key="wan_bytes_mean",
+        column="wan",
+        name="WAN bytes",
+        unit=KB,
+        compute=_make_mean("wan_bytes"),
+        shown_in=("techniques",),
     ),
     Metric(
-        key="memory_used_bytes", column="memory", name="memory", unit=MB, compute=_make_reducer("memory_bytes", np.max, int),
+        key="downlink_bytes_mean",
+        name="downlink bytes",
+        unit=KB,
+        compute=_make_mean("downlink_bytes"),
+        meaning="sent down to the device per request",
+        shown_in=(),
+    ),
+    Metric(
+        key="memory_used_bytes",
+        column="memory",
+        name="memory",
+        unit=MB,
+        compute=_make_reducer("memory_bytes", np.max, int),
         meaning=(
-"peak resident sets of the tiers that computed, summed; the largest of all requests"
-), shown_in=("techniques",),
+            "peak resident sets of the tiers that computed, summed; the largest of all requests"
+        ),
+        shown_in=("techniques",),
     ),
     Metric(
-        key="leakage_mean", column="leakage", name="leakage", unit=LEAKAGE, compute=_make_mean("leakage"),
+        key="leakage_mean",
+        column="leakage",
+        name="leakage",
+        unit=LEAKAGE,
+        compute=_make_mean("leakage"),
         meaning=(
-"distance correlation of what left the device with the input: 0 nothing left, 1 the"
-        " input itself"
-),
+            "distance correlation of what left the device with the input: 0 nothing left, 1 the"
+            " input itself"
+        ),
     ),
     Metric(
-        key="reused_fraction", column="reused", name="reused predictions", unit=PERCENT, compute=_make_mean("reused"),
-        better="neither", meaning=(
-"requests answered from a cache or by the frame filter"
-), shown_in=("techniques",),
+        key="reused_fraction",
+        column="reused",
+        name="reused predictions",
+        unit=PERCENT,
+        compute=_make_mean("reused"),
+        better="neither",
+        meaning="requests answered from a cache or by the frame filter",
+        shown_in=("techniques",),
     ),
     Metric(
-        key="decision_p50_s", column="decide", name="decision time", unit=US, compute=_make_reducer("decision_s", np.median),
-        meaning=(
-"median time until the decision was there, as the device saw it"
-), shown_in=("policies",),
-    ),
-    Metric(
-        key="thinking_p50_s", name="computation of the decision", unit=US, compute=_make_reducer("thinking_s", np.median),
-        meaning="median time that the policy alone takes", shown_in=(),
-    ),
-    Metric(
-        key="fallbacks", column="fallbacks", name="fallbacks", compute=_make_count("fallback"),
-        better="neither", meaning=(
-"requests that the fallback decided because the policy did not, or not in time"
-),
+        key="decision_p50_s",
+        column="decide",
+        name="decision time",
+        unit=US,
+        compute=_make_reducer("decision_s", np.median),
+        meaning="median time until the decision was there, as the device saw it",
         shown_in=("policies",),
     ),
     Metric(
-        key="sim_latency_abs_pct_error", column="sim error", name="simulator error", unit=Unit(symbol="%", decimals=1),
-        compute=_make_reducer("simulator_error_percent", lambda errors: np.median(np.abs(errors))),
-        meaning=(
-"median error of the simulated latency for the same decisions"
-), shown_in=("techniques",),
+        key="thinking_p50_s",
+        name="computation of the decision",
+        unit=US,
+        compute=_make_reducer("thinking_s", np.median),
+        meaning="median time that the policy alone takes",
+        shown_in=(),
     ),
-)  # fmt: skip
+    Metric(
+        key="fallbacks",
+        column="fallbacks",
+        name="fallbacks",
+        compute=_make_count("fallback"),
+        better="neither",
+        meaning="requests that the fallback decided because the policy did not, or not in time",
+        shown_in=("policies",),
+    ),
+    Metric(
+        key="sim_latency_abs_pct_error",
+        column="sim error",
+        name="simulator error",
+        unit=Unit(symbol="%", decimals=1),
+        compute=_make_reducer("simulator_error_percent", lambda errors: np.median(np.abs(errors))),
+        meaning="median error of the simulated latency for the same decisions",
+        shown_in=("techniques",),
+    ),
+)
 
 
 def measure(results: Results, kind: type[Figures]) -> dict[str, Any]:

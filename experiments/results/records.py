@@ -1,5 +1,6 @@
-"""Records: a file with one line of JSON per request and policy, the source of all figures of a
-report.
+"""Records: a file with one line of JSON per request and policy.
+
+All figures of a report come from it.
 
 Whole lines are appended. A killed process leaves at most one incomplete line, the last one. Reading
 skips it with a warning.
@@ -33,9 +34,7 @@ class Record(msgspec.Struct, frozen=True, kw_only=True):
     policy: str
     seed: int
     request_id: int
-    """The id of the request, unique among the requests of all devices in its episode
-    (envs/workload.py).
-    """
+    """The request's id, unique among all devices in its episode (envs/workload.py)."""
     device: int = 0
     """Index of its device."""
     arrival_s: float
@@ -52,9 +51,7 @@ class Record(msgspec.Struct, frozen=True, kw_only=True):
     """The edge that it was sent to; empty for none."""
     decided_by: DecidedBy = "nobody"
     is_replaced: bool = False
-    """Whether the policy's decision broke a rule of the owner, so that the nearest allowed one was
-    carried out.
-    """
+    """Whether the decision broke a rule of the owner, and the nearest allowed one replaced it."""
     decision_s: float | None = None
     """Time until the device had the decision, communication included.
 

@@ -9,7 +9,7 @@ episodes.csv            one line per policy, training seed and episode
 sweep.json, value-N/    of a sweep: its values, and the run of each
 traces.json             of a simulated run: the requests that the report plots
 live/                   the run of the demo's live check
-scenario/                  of a site: the simulated run in its recorded scenario
+profiled/               of a site: the simulated run in its recorded scenario
 arrivals-*, link-*      of a site: the traces that scenario.toml names
 training/               the training of the learned policy, if it was trained in this run
                         (agents/training/folder.py)
@@ -77,8 +77,9 @@ class RunInfo(msgspec.Struct, frozen=True, kw_only=True):
     reference: str | None = None
     """The policy with which the others are compared; None if that is the learned one."""
     best_heuristic: str | None = None
-    """The heuristic that costs least in simulated episodes with other seeds; None: it is chosen by
-    the results of the run.
+    """The heuristic that costs least in simulated episodes with other seeds.
+
+    If it is None, the results of the run choose the best heuristic.
     """
     nodes: tuple[str, ...] = ()
     """Sentences about the site whose policy is evaluated; empty without one."""

@@ -134,9 +134,9 @@ def correlate_ranks(left: Sequence[float], right: Sequence[float]) -> tuple[floa
         return None
     from scipy import stats  # takes a second to import
 
-    return float(stats.spearmanr(left, right).statistic), float(
-        stats.kendalltau(left, right).statistic
-    )
+    spearman = stats.spearmanr(left, right).statistic
+    kendall = stats.kendalltau(left, right).statistic
+    return float(spearman), float(kendall)
 
 
 def _sum_by_seed(series: Sequence[np.ndarray]) -> np.ndarray:
@@ -157,8 +157,10 @@ def _sum_by_seed(series: Sequence[np.ndarray]) -> np.ndarray:
 def _compute_half_width(
     episodes: np.ndarray, skewness: float, trainings: Sequence[np.ndarray]
 ) -> float:
-    """Half the interval of a mean, from the deviations of the episodes and, for each policy, those
-    of its training seeds.
+    """Half the width of the interval of a mean.
+
+    It follows from the deviations of the episodes and, for each policy, those of its training
+    seeds.
     """
     squares = 0.0
     for deviations, skew in [
@@ -167,10 +169,6 @@ def _compute_half_width(
     ]:
         num = len(deviations)
         t = float(stdtrit(num - 1, 0.975))
-        squares += (
-            (t + skew * (1 + 2 * t * t) / (6 * math.sqrt(num))) ** 2
-            * float(deviations @ deviations)
-            / (num - 1)
-            / num
-        )
+        corrected_t = t + skew * (1 + 2 * t * t) / (6 * math.sqrt(num))
+        squares += corrected_t**2 * float(deviations @ deviations) / (num - 1) / num
     return math.sqrt(squares)

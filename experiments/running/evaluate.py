@@ -192,8 +192,9 @@ def evaluate(
     writer: RecordWriter | None = None,
     progress: Progress = ignore_progress,
 ) -> Evaluation:
-    """Run `scenario`, which comes from `adapt_for_evaluation`, once per policy and seed, as
-    `run_turns` does.
+    """Run the scenario once per policy and seed, as `run_turns` does.
+
+    `scenario` comes from `adapt_for_evaluation`.
 
     The scenario's evaluation section limits the repeated episodes, and decides whether the
     processors are kept awake.
@@ -231,8 +232,9 @@ def run_turns(
     writer: RecordWriter | None = None,
     progress: Progress = ignore_progress,
 ) -> Evaluation:
-    """Run episodes one after another, on one runner or several, and write the records of each at
-    its end.
+    """Run episodes one after another, and write the records of each at its end.
+
+    The episodes may be on one runner or on several.
 
     `keep_awake`: keep the processors busy during live episodes, as for `keep_host_awake`.
 

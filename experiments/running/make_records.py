@@ -58,9 +58,7 @@ class Annotator:
     def __init__(
         self, run: str, scenario: Scenario, system: SystemKind, sources: RecordSources
     ) -> None:
-        """`scenario` must come from `adapt_for_evaluation`, because its workload determines the
-        arrivals.
-        """
+        """`scenario` must come from `adapt_for_evaluation`, since it determines the arrivals."""
         self._run = run
         self._scenario = scenario
         self._system = system
@@ -104,21 +102,15 @@ class Annotator:
         if decision is None and choice is not None:
             decision = choice.decision
 
-        terms = compute_cost_terms(self._scenario.objective, outcome)
-        # Spread over the requests, so that their costs sum to minus the episode's rewards.
-        if episode.job is not None:
-            terms[TRAINING_TERM] = price_job(
-                self._scenario.objective, JobProgress(episode.job.loss_drop)
-            ) / len(requests.arrival_s)
+        example = None
+        if self._sources.num_examples:
+            example = int(requests.example[outcome.request_id])
 
-        simulated_latency_s = None
-        if simulated is not None and simulated.status in ANSWERED:
-            simulated_latency_s = simulated.latency_s
-
-        exit_ends = self._sources.exit_ends
+        is_reused = outcome.reused != "no"
+        has_fallback_decided = choice is not None and choice.fallback
         return build_record(
             outcome,
-            terms,
+            self._compute_terms(outcome, episode, len(requests.arrival_s)),
             run=self._run,
             scenario=self._scenario.name,
             system=self._system,
@@ -126,25 +118,40 @@ class Annotator:
             seed=episode.seed,
             device=outcome.request_id // self._scenario.workload.num_requests,
             arrival_s=float(requests.arrival_s[outcome.request_id]),
-            example=int(requests.example[outcome.request_id])
-            if self._sources.num_examples
-            else None,
+            example=example,
             decision=decision,
             decision_label=decision.label() if decision is not None else "",
-            placement=describe_placement(decision, exit_ends)
-            if decision is not None and exit_ends is not None
-            else "",
-            decided_by="fallback" if choice is not None and choice.fallback else outcome.decided_by,
+            placement=self._describe_placement(decision),
+            decided_by="fallback" if has_fallback_decided else outcome.decided_by,
             is_replaced=choice is not None and choice.is_replaced,
             decision_s=self._get_decision_s(outcome, choice),
             thinking_s=choice.decision_s if choice is not None else None,
-            predicted_latency_s=self._forecast(choice, decision)
-            if outcome.reused == "no"
-            else None,
-            simulated_latency_s=simulated_latency_s,
+            predicted_latency_s=None if is_reused else self._forecast(choice, decision),
+            simulated_latency_s=_get_response_latency_s(simulated),
             simulated_status=simulated.status if simulated is not None else None,
             job=episode.job,
         )
+
+    def _compute_terms(
+        self, outcome: Outcome, episode: PlayedEpisode, num_requests: int
+    ) -> dict[str, float]:
+        """The terms of a request's cost, with its share of the cost of the episode's training job.
+
+        That is spread over the requests, so that their costs sum to minus the episode's rewards.
+        """
+        objective = self._scenario.objective
+        terms = compute_cost_terms(objective, outcome)
+        if episode.job is not None:
+            job_cost = price_job(objective, JobProgress(episode.job.loss_drop))
+            terms[TRAINING_TERM] = job_cost / num_requests
+        return terms
+
+    def _describe_placement(self, decision: Decision | None) -> str:
+        """The tiers that a decision uses; empty without a decision, or if the exits are unknown."""
+        exit_ends = self._sources.exit_ends
+        if decision is None or exit_ends is None:
+            return ""
+        return describe_placement(decision, exit_ends)
 
     def _forecast(self, choice: TimedDecision | None, decision: Decision | None) -> float | None:
         """The prediction for the policy's choice.
@@ -167,6 +174,13 @@ class Annotator:
         if outcome.decision is None:
             return None
         return outcome.breakdown.decision_s
+
+
+def _get_response_latency_s(outcome: Outcome | None) -> float | None:
+    """The latency of a request; None without an outcome, or if the request got no response."""
+    if outcome is None or outcome.status not in ANSWERED:
+        return None
+    return outcome.latency_s
 
 
 def make_latency_forecast(cost_model: CostModel) -> Forecast:

@@ -11,7 +11,7 @@ from __future__ import annotations
 
 import copy
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from concurrent.futures import ThreadPoolExecutor
 from typing import Protocol, runtime_checkable
 
@@ -45,8 +45,7 @@ class ServingSystem(Protocol):
     def play(
         self, seed: int, tau: TauSpec | None, count: Callable[[int], None] | None
     ) -> SystemStep:
-        """Run a whole episode in which the device's released policy decides, and return all
-        outcomes.
+        """Run a whole episode with the device's released policy, and return all outcomes.
 
         `tau`: the rule for the number of local steps per round of the training job.
         """
@@ -101,9 +100,7 @@ class DistantSystem(Protocol):
     """A System on another machine, where a policy decides without a round trip over the network."""
 
     def load(self, seed: int) -> None:
-        """Send the requests of an episode to the other machine, so that the episode can begin at
-        once.
-        """
+        """Send an episode's requests to the other machine, so that it can begin at once."""
 
     def delegate(self, policy: EvaluatedPolicy, seed: int) -> PlayedEpisode | None:
         """Run an episode on the other machine.
@@ -125,43 +122,43 @@ def run_episode(
 ) -> PlayedEpisode:
     """Run one episode.
 
-    `device`: the index of the system's device, so that policies on several draw different random
-    numbers.
+    Args:
+        system: The live or simulated system.
+        policy: The policy that decides, perhaps with a rule for tau.
+        seed: The seed of the episode.
+        num_requests: The number of requests that must end; None for no check.
+        fallback: Decides when `policy` raises NoDecision.
+        rules: They replace forbidden decisions. Only measurements of given decisions may go without
+            them.
+        count: Called after each step with the number of requests that have ended.
+        device: The index of the system's device, so that policies on several devices draw different
+            random numbers.
 
-    `fallback` decides when `policy` raises NoDecision. `count` is called after each step with the
-    number of requests that have ended. `rules` replace forbidden decisions. Only measurements of
-    given decisions may go without them.
     Raises SystemFailure if a request ended twice or the number of ended requests is not
     `num_requests`, and what system and policy raise.
     """
-    if isinstance(system, DistantSystem) and (played := system.delegate(policy, seed)) is not None:
-        return played
-    tau = policy.tau if isinstance(policy, WithTau) else None
-    decider = policy.policy if isinstance(policy, WithTau) else policy
-    rule = policy.rule if isinstance(policy, WithTau) else None
-    for own in (decider, rule, fallback):
-        if own is not None and not isinstance(own, OnDevice):
-            own.reset(derive_device_seed(seed, device))
+    if isinstance(system, DistantSystem):
+        played = system.delegate(policy, seed)
+        if played is not None:
+            return played
+
+    decider, tau, tau_rule = unpack_policy(policy)
+    _reset_policies((decider, tau_rule, fallback), derive_device_seed(seed, device))
 
     outcomes: dict[int, Outcome] = {}
     choices: dict[int, TimedDecision] = {}
     step = _reset(system, decider, seed, tau, count)
     while True:
         _collect(step, outcomes)
-        if isinstance(decider, LearningPolicy):
-            for outcome in step.outcomes:
-                decider.observe(outcome)
+        _show_outcomes(decider, step)
         if count is not None:
             count(len(outcomes))
         if step.observation is None or isinstance(decider, OnDevice):
             break
 
         choice = _choose(decider, fallback, step.observation)
-        if rules is not None:
-            choice = _enforce(choice, rules)
-        if rule is not None:
-            choice = _add_tau(choice, rule)
-
+        choice = _enforce(choice, rules)
+        choice = _add_tau(choice, tau_rule)
         choices[choice.observation.request_id] = choice
         step = system.execute(choice.decision)
 
@@ -179,6 +176,18 @@ def run_episode(
         tau=tau,
         job=report,
     )
+
+
+def unpack_policy(
+    policy: EvaluatedPolicy,
+) -> tuple[Policy | OnDevice, TauSpec | None, TauRule | None]:
+    """The policy that decides the requests, the job's setting for tau, and the rule for its taus.
+
+    The last two are None unless the policy is a `WithTau`.
+    """
+    if isinstance(policy, WithTau):
+        return policy.policy, policy.tau, policy.rule
+    return policy, None, None
 
 
 def run_on_all_devices(
@@ -287,6 +296,13 @@ def is_batched(policy: Policy | OnDevice) -> bool:
     return hasattr(policy, "choose") and not isinstance(policy, LearningPolicy)
 
 
+def _reset_policies(policies: Iterable[Policy | OnDevice | TauRule | None], seed: int) -> None:
+    """Reset those of the policies that decide in this process."""
+    for policy in policies:
+        if policy is not None and not isinstance(policy, OnDevice):
+            policy.reset(seed)
+
+
 def _reset(
     system: System,
     policy: Policy | OnDevice,
@@ -317,14 +333,25 @@ def _collect(step: SystemStep, outcomes: dict[int, Outcome]) -> None:
         outcomes[outcome.request_id] = outcome
 
 
-def _enforce(choice: TimedDecision, rules: OwnerRules) -> TimedDecision:
+def _show_outcomes(policy: Policy | OnDevice, step: SystemStep) -> None:
+    """Pass the outcomes of a step to the policy, if it learns from them."""
+    if isinstance(policy, LearningPolicy):
+        for outcome in step.outcomes:
+            policy.observe(outcome)
+
+
+def _enforce(choice: TimedDecision, rules: OwnerRules | None) -> TimedDecision:
+    """The choice, with its decision replaced if the rules forbid it."""
+    if rules is None:
+        return choice
     decision = rules.enforce_one(choice.observation, choice.decision)
     return replace(choice, decision=decision, is_replaced=decision != choice.decision)
 
 
-def _add_tau(choice: TimedDecision, rule: TauRule) -> TimedDecision:
+def _add_tau(choice: TimedDecision, rule: TauRule | None) -> TimedDecision:
+    """The choice with the rule's tau, if there is a rule and the training job needs a new tau."""
     job = choice.observation.job
-    if job is None or not job.tau_due:
+    if rule is None or job is None or not job.tau_due:
         return choice
     tau = int(rule.choose_taus(RawState.from_observation(choice.observation))[0])
     return replace(choice, decision=replace(choice.decision, tau=tau))

@@ -30,8 +30,9 @@ class Replayer(Protocol):
     def replay(
         self, seed: int, decisions: Mapping[int, Decision], tau: TauSpec | None = None
     ) -> Sequence[Outcome]:
-        """Outcomes of the episode `seed` with decision `decisions[i]` for request `i`; `tau`: the
-        rule of the training job, if any.
+        """The outcomes of the episode `seed`, in which request `i` gets `decisions[i]`.
+
+        `tau` is the rule of the training job, if there is one.
         """
 
 
@@ -39,8 +40,7 @@ class SimToLive(msgspec.Struct, frozen=True, kw_only=True):
     """Errors of the simulator, in percent of the live value."""
 
     latency_median_abs_pct_error: float | None
-    """Median absolute latency error over the requests of all policies that were answered both live
-    and in the replay.
+    """Median absolute latency error over all requests answered both live and in the replay.
 
     It is None if none were.
     """
@@ -87,8 +87,7 @@ def replay_episode(replayer: Replayer, episode: PlayedEpisode) -> dict[int, Outc
 def compare_sim_to_live(
     live: Sequence[Record], simulated: Mapping[str, Results]
 ) -> SimToLive | None:
-    """Compare live records, which include replays, with the results of the same policies in a
-    simulator.
+    """Compare live records, including their replays, with the same policies in a simulator.
 
     The result is None without either.
     """
@@ -111,10 +110,13 @@ def compare_sim_to_live(
         name: cost for name, (_, arm) in pairs.items() if (cost := arm.mean("cost")) is not None
     }
     names = list(live_cost)
-    spearman, kendall = correlate_ranks([*live_cost.values()], [*simulated_cost.values()]) or (
-        None,
-        None,
-    )
+    correlations = correlate_ranks([*live_cost.values()], [*simulated_cost.values()])
+    spearman, kendall = (None, None) if correlations is None else correlations
+
+    same_winner = None
+    if names:
+        live_winner = min(names, key=live_cost.__getitem__)
+        same_winner = live_winner == min(names, key=simulated_cost.__getitem__)
     return SimToLive(
         latency_median_abs_pct_error=_median(np.abs(everything)),
         latency_median_pct_error=_median(everything),
@@ -132,10 +134,7 @@ def compare_sim_to_live(
         cost_simulated=simulated_cost,
         rank_spearman=spearman,
         rank_kendall=kendall,
-        same_winner=min(names, key=live_cost.__getitem__)
-        == min(names, key=simulated_cost.__getitem__)
-        if names
-        else None,
+        same_winner=same_winner,
     )
 
 

@@ -24,20 +24,21 @@ WHAT = "the results of a study"
 
 
 def write_report(folder: RunFolder, *, html: bool = True) -> tuple[object, Report]:
-    """Write tables/ of a run, and with `html` also report.html and plots/.  Returns (the value that
-    `--json` prints, the report).
+    """Write tables/ of a run, and with `html` also report.html and plots/.
+
+    Returns the value that `--json` prints, and the report.
 
     Raises InvalidInput for missing or corrupt files, OSError, and MissingExtra for `html` without
     matplotlib.
     """
-    value, report = _read_report(folder, html)
+    value, report = _read_report(folder, html=html)
     write_tables(report, folder.tables)
     if html:
         write_page(report, folder.report, folder.plots)
     return value, report
 
 
-def _read_report(folder: RunFolder, html: bool) -> tuple[object, Report]:
+def _read_report(folder: RunFolder, *, html: bool) -> tuple[object, Report]:
     if (path := folder.path / EFFECTS_NAME).exists():
         effects = read_json(path, tuple[Effect, ...], WHAT)
         return effects, make_technique_report(

@@ -1,8 +1,8 @@
 """The verdict on a new version of a model, from both versions' outcomes on held-out examples.
 
-A version is better if it gets more examples right, and harms no class and no client. Clients with
-their own data count their outcomes themselves, and any of them may lie. So the verdict must also
-hold without each of them in turn: a liar can block a release, but cannot cause one.
+A version is better if it classifies more examples correctly, and harms no class and no client.
+Clients with their own data count their outcomes themselves, and any of them may lie. So the verdict
+must also hold without each of them in turn: a liar can block a release, but cannot cause one.
 """
 
 from __future__ import annotations
@@ -91,7 +91,7 @@ class VersionComparison(msgspec.Struct, frozen=True):
         return bool(self.harms or self._without_gain)
 
     def describe(self) -> str:
-        """The verdict with its reasons and doubts, as the rest of a sentence about the new version."""
+        """The verdict with its reasons and doubts, to complete a sentence about the new version."""
         if not self.changes:
             reason = "cannot be compared with the old one: too few clients have measured both"
             return "; ".join([reason, *self.gaps])

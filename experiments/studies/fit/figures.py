@@ -1,5 +1,6 @@
-"""Figures of training jobs: training curves, rounds that do not wait for the slowest client, and
-over-the-air aggregation.
+"""Figures of training jobs: training curves, stragglers, and over-the-air aggregation.
+
+The figure about stragglers shows rounds that do not wait for the slowest client.
 """
 
 from __future__ import annotations
@@ -29,9 +30,7 @@ NUM_DRAWS = 200
 
 
 def draw_curves(job: FitSummary, records: Sequence[RoundRecord]) -> Figure:
-    """Loss, accuracy, aggregation frequency, traffic and serving latency over the rounds of one
-    job.
-    """
+    """Loss, accuracy, aggregation frequency, traffic and serving latency over a job's rounds."""
     frequency: Curves = {
         f"set by {decider}": [record.tau if record.tau_by == by else None for record in records]
         for by, decider in TAU_DECIDERS.items()
@@ -88,8 +87,9 @@ def draw_curves(job: FitSummary, records: Sequence[RoundRecord]) -> Figure:
 
 
 def draw_accuracy_over_time(jobs: Mapping[str, Sequence[RoundRecord]]) -> Figure:
-    """Test accuracy over the time after the first round, which includes starting, a line for each
-    job.
+    """Test accuracy over time, with a line for each job.
+
+    The time counts from the end of the first round, because that round includes starting.
     """
     figure = Figure(figsize=(COLUMN_INCHES, 2.6))
     axes = figure.subplots()
@@ -109,8 +109,10 @@ def draw_accuracy_over_time(jobs: Mapping[str, Sequence[RoundRecord]]) -> Figure
 
 
 def draw_over_the_air(jobs: Sequence[FitSummary], federated: FitSummary) -> Figure:
-    """Accuracy over the signal-to-noise ratio beside FedAvg's, and the MODELLED upload of a round
-    over the number of clients.
+    """Two panels about over-the-air aggregation.
+
+    One has the accuracy over the signal-to-noise ratio, beside FedAvg's. The other has the MODELLED
+    upload of a round over the number of clients.
     """
     figure = Figure(figsize=(COLUMN_INCHES, 2.4))
     left, right = figure.subplots(1, 2)
@@ -161,6 +163,6 @@ def estimate_upload_times(num_clients: int, num_values: int, snr_db: float) -> t
     costs = [
         compute_upload_cost(spec, num_values, *fade(num_clients, rng)) for _ in range(NUM_DRAWS)
     ]
-    return float(np.mean([cost.upload_s for cost in costs])), float(
-        np.mean([cost.ordinary_s for cost in costs])
-    )
+    air_s = np.mean([cost.upload_s for cost in costs])
+    ordinary_s = np.mean([cost.ordinary_s for cost in costs])
+    return float(air_s), float(ordinary_s)

@@ -1,5 +1,6 @@
-"""The report of training jobs: a row and curves for each, and figures of the techniques that were
-run beside FedAvg.
+"""The report of training jobs: a row and curves for each job.
+
+It also has figures of the techniques that were run beside FedAvg.
 """
 
 from __future__ import annotations
@@ -86,43 +87,25 @@ AIR_LEGEND = (
 def make_fit_report(run: FitRun, rounds: Mapping[str, Sequence[RoundRecord]]) -> Report:
     """The report of a run. `rounds` by job are only for the figures."""
     compared = run.jobs if run.version is None else (run.version,)
-    return Report(
-        "Training on the nodes",
-        [
-            Section("", [Text(run.emulated, "soft"), *_make_plots(run.jobs, rounds)]),
-            Section(
-                "Jobs",
-                [
-                    make_fit_grid(run.jobs),
-                    Sheet("jobs", run.jobs),
-                    Text(describe_missing_jobs(run), "list"),
-                ],
-            ),
-            Section(
-                "", [_plot_curves(job, rounds[job.name]) for job in run.jobs if job.name in rounds]
-            ),
-            *(
-                Section("Accuracy on held-back data", [make_comparison_grid(one.comparison)])
-                for one in compared
-                if one.comparison.changes
-            ),
-            *(
-                [Section("New version", [Text((run.version.describe(), *run.version.notes))])]
-                if run.version is not None
-                else []
-            ),
-            Section(
-                "Columns",
-                [
-                    Facts(
-                        (*LEGEND, AIR_LEGEND)
-                        if any(job.air is not None for job in run.jobs)
-                        else LEGEND
-                    )
-                ],
-            ),
-        ],
-    )
+    missing = Text(describe_missing_jobs(run), "list")
+    curves = [_plot_curves(job, rounds[job.name]) for job in run.jobs if job.name in rounds]
+    sections = [
+        Section("", [Text(run.emulated, "soft"), *_make_plots(run.jobs, rounds)]),
+        Section("Jobs", [make_fit_grid(run.jobs), Sheet("jobs", run.jobs), missing]),
+        Section("", curves),
+    ]
+    sections += [
+        Section("Accuracy on held-back data", [make_comparison_grid(one.comparison)])
+        for one in compared
+        if one.comparison.changes
+    ]
+    if run.version is not None:
+        verdict = Text((run.version.describe(), *run.version.notes))
+        sections.append(Section("New version", [verdict]))
+
+    has_air = any(job.air is not None for job in run.jobs)
+    sections.append(Section("Columns", [Facts((*LEGEND, AIR_LEGEND) if has_air else LEGEND)]))
+    return Report("Training on the nodes", sections)
 
 
 def make_fit_grid(jobs: Sequence[FitSummary]) -> Grid:
@@ -156,8 +139,10 @@ def make_comparison_grid(comparison: VersionComparison) -> Grid:
 
 
 def describe_missing_jobs(run: FitRun) -> list[str]:
-    """Lines about what is missing: jobs that were refused or failed, clients or attempts that
-    rounds left out, and unfinished jobs.
+    """Lines about what is missing from the results.
+
+    These are jobs that were refused or failed, clients or attempts that rounds left out, and
+    unfinished jobs.
     """
     lines = [f"left out: {one.name}: {one.reason}" for one in run.left_out]
     lines += [

@@ -85,8 +85,9 @@ def read_fit_run(folder: RunFolder) -> tuple[FitRun, dict[str, list[RoundRecord]
 
 
 class FitLedger:
-    """The state of a run's jobs, saved before the next one begins, so that finished jobs do not run
-    again.
+    """The state of a run's jobs.
+
+    It is saved before the next job begins, so that finished jobs do not run again.
     """
 
     def __init__(self, folder: RunFolder, jobs: Sequence[FitJob], emulated: Sequence[str]) -> None:

@@ -46,14 +46,17 @@ class FitSummary(msgspec.Struct, frozen=True, kw_only=True):
     loss: float
     """Mean over clients in the last round."""
     reached: Reached | None
-    """The effort to reach the target accuracy, or `NEAR_BEST` of the best one if there is no
-    target; None if not evaluated or reached.
+    """The effort to reach the target accuracy; None if it was not evaluated or not reached.
+
+    Without a target, `NEAR_BEST` of the best accuracy counts.
     """
     compute_s: float
     transfer_s: float
     waiting_s: float
-    """`compute_s`, `transfer_s` and `waiting_s` sum to the time from sending the weights to the
-    last update, over all rounds. Aggregation, unmasking and evaluations are only in `seconds`.
+    """The rest of the time from sending the weights to the last update, over all rounds.
+
+    `compute_s`, `transfer_s` and `waiting_s` sum to that time. Aggregation, unmasking and
+    evaluations are only in `seconds`.
     """
     uplink_up_bytes: int
     uplink_down_bytes: int
@@ -76,7 +79,7 @@ class FitSummary(msgspec.Struct, frozen=True, kw_only=True):
     snr_db: float | None = None
     """Signal-to-noise ratio of the modelled over-the-air aggregation."""
     missing: int
-    """Answers that never arrived, over all rounds."""
+    """Replies that never arrived, over all rounds."""
     refused: int
     """Refused updates, over all rounds."""
     model: str = ""
@@ -94,6 +97,7 @@ def summarise_fit(job: FitJob, records: Sequence[RoundRecord]) -> FitSummary:
     steps = f"{job.tau.rule} {taus[0]}" + (f"-{taus[-1]}" if len(taus) > 1 else "")
     epochs = job.local.epochs
     costs = [record.masking for record in records if record.masking is not None]
+    stragglers = job.stragglers
     return FitSummary(
         name=job.name,
         architecture=job.architecture,
@@ -120,9 +124,7 @@ def summarise_fit(job: FitJob, records: Sequence[RoundRecord]) -> FitSummary:
         masking_bytes=sum(cost.up_bytes + cost.down_bytes for cost in costs),
         masking_s=math.fsum(cost.exchange_s + cost.reveal_s for cost in costs),
         epsilon=records[-1].epsilon,
-        stragglers=f"{job.stragglers.rule} {job.stragglers.tolerated}"
-        if job.stragglers is not None
-        else "",
+        stragglers=f"{stragglers.rule} {stragglers.tolerated}" if stragglers is not None else "",
         air=_average_air_cost([record.air for record in records if record.air is not None]),
         snr_db=job.air.snr_db if job.air is not None else None,
         missing=sum(len(record.missing) for record in records),

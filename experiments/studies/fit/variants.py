@@ -1,5 +1,6 @@
-"""The jobs that `drlctl study fit` compares: one for each architecture and each training technique,
-all else equal.
+"""The jobs that `drlctl study fit` compares: one for each architecture and training technique.
+
+All else is equal between them.
 
 A variant here is a training job, not a form of a model. Each is the base job as plain federated
 learning, with a few fields changed. The dicts in this module hold such changes: field of `FitJob`
@@ -32,8 +33,9 @@ WITHOUT_UPDATES: dict[str, Any] = {
     "frozen_layers": 0,
     "secure_aggregation": False,
 }
-"""Architectures without an aggregator have no updates to compress or protect, and no base model to
-distribute.
+"""The settings of architectures without an aggregator.
+
+They have no updates to compress or protect, and no base model to distribute.
 """
 PRETRAINED = "digits-pretrained"
 """The model of the variants with transfer learning, if the job names none.
@@ -41,8 +43,12 @@ PRETRAINED = "digits-pretrained"
 It is the default network after two epochs on digits.
 """
 SECURE: dict[str, Any] = {
-    "secure_aggregation": True, "compressor": "identity", "privacy": None, "aggregator": "fedavg", "sample_fraction": 1.0
-}  # fmt: skip
+    "secure_aggregation": True,
+    "compressor": "identity",
+    "privacy": None,
+    "aggregator": "fedavg",
+    "sample_fraction": 1.0,
+}
 """Switches secure aggregation on, with plain FedAvg of uncompressed updates from all clients."""
 OPEN: dict[str, Any] = {"secure_aggregation": False}
 """Switches secure aggregation off, for techniques that need to see single updates."""
@@ -176,7 +182,5 @@ def _list_straggler_and_air_variants(base: FitJob) -> dict[str, dict[str, Any]]:
 
 
 def _simplify_local(local: LocalSpec) -> LocalSpec:
-    """Turn off the proximal term and gradient clipping, which need the gradient of the whole
-    network.
-    """
+    """Turn off the proximal term and gradient clipping, which need the whole network's gradient."""
     return replace(local, proximal=0.0, max_gradient_norm=0.0)

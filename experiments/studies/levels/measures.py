@@ -65,8 +65,9 @@ class LevelSummary(msgspec.Struct, frozen=True, kw_only=True):
     trained: str
     """The training as text: `hierarchical, server on the cloud`, or `local`."""
     placement: str
-    """The stages that each tier ran for the first request: `edge [0,2) cloud [2,3)`. Empty if that
-    request has no decision.
+    """The stages that each tier ran for the first request: `edge [0,2) cloud [2,3)`.
+
+    It is empty if that request has no decision.
     """
     training: Measures
     inference: Measures
@@ -75,8 +76,9 @@ class LevelSummary(msgspec.Struct, frozen=True, kw_only=True):
     requests: int
     failed: int
     served_accuracy: float
-    """Accuracy of the served network on the test split; mean over the devices if each has its own
-    network.
+    """Accuracy of the served network on the test split.
+
+    If each device has its own network, it is the mean over the devices.
     """
     accuracy_range: tuple[float, float]
     """Lowest and highest accuracy over the devices' networks; equal if all have the same network.
@@ -135,15 +137,13 @@ def summarise_level(
     # A manifest has an accuracy for each exit. The last exit is the full network.
     accuracies = [manifest.variants[VARIANT].accuracy["test"][-1] for manifest in networks]
     decision = records[0].decision
+    placement = "" if decision is None else _format_stages(decision.cuts, networks[0].num_stages)
+    server = "" if job.architecture == "local" else f", server on the {job.root}"
     return LevelSummary(
         key=level.key,
         name=level.name,
-        trained=job.architecture
-        if job.architecture == "local"
-        else f"{job.architecture}, server on the {job.root}",
-        placement=_format_stages(decision.cuts, networks[0].num_stages)
-        if decision is not None
-        else "",
+        trained=f"{job.architecture}{server}",
+        placement=placement,
         training=measure_training(trained),
         inference=measure_inference(records),
         latency_s=figures.latency_p50_s,

@@ -40,9 +40,7 @@ ARCHITECTURES: dict[Place, Architecture] = {
 VARIANT = "fp32"
 """The variant that every level serves."""
 EDGE_ROUNDS = 2
-"""Edge aggregations per cloud aggregation in hierarchical training, if the number of rounds is
-even.
-"""
+"""Edge aggregations per cloud aggregation in a hierarchical job with an even number of rounds."""
 NUM_EVALUATIONS = 5
 """Evaluations during a training job."""
 
@@ -122,8 +120,9 @@ def make_training_jobs(base: FitJob) -> dict[Place, FitJob]:
 
 
 def fix_slowdowns(topology: Topology, full_model_s: float) -> Topology:
-    """The topology with one edge, a fixed slowdown per tier, and without caches, filters, batching
-    and tenants.
+    """The topology with one edge and a fixed slowdown per tier.
+
+    It has no caches, filters, batching or tenants.
 
     `full_model_s`: reference time of the full model, seconds. A tier whose speed is given for that
     model gets the same slowdown for training and for every other model.
@@ -156,8 +155,9 @@ def list_allowed_cuts(place: Place, num_stages: int) -> list[tuple[int, int]]:
 def choose_placement(
     place: Place, manifest: Manifest, variant: str, topology: Topology
 ) -> Decision:
-    """The decision of a place with the lowest predicted latency on idle links: full model, no
-    codec.
+    """The decision of a place with the lowest predicted latency on idle links.
+
+    It uses the full model, and no codec.
 
     Raises InvalidModel for a model of one stage, which cannot be cut between edge and cloud.
     """
@@ -174,8 +174,10 @@ def choose_placement(
 
 
 def predict_latency_s(manifest: Manifest, decision: Decision, topology: Topology) -> float:
-    """Latency without queues, seconds: computing at each tier's slowdown, sending the tensors, and
-    link delays both ways.
+    """The latency without queues, in seconds.
+
+    It consists of computing at each tier's slowdown, sending the tensors, and the links' delays
+    both ways.
     """
     info = manifest.variants[decision.variant]
     end = manifest.end(decision)

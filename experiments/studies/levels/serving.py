@@ -1,5 +1,6 @@
-"""Inference for `drlctl study levels`: the same images through the network and the placement of
-every level, on live nodes.
+"""Inference for `drlctl study levels`, on live nodes.
+
+The same images go through the network and the placement of every level.
 
 A level says on which tiers a network is trained and on which it answers, from all in the cloud to
 all on the device (scale.py). Its network is the one that was trained there. Its placement is the
@@ -53,8 +54,9 @@ def serve_levels(
     folder: RunFolder,
     progress: Progress,
 ) -> list[Record]:
-    """Answer `num_requests` images of the test split at every level, and write the records, whose
-    policy is the key of the level.
+    """Answer `num_requests` images of the test split at every level, and write the records.
+
+    The policy of a record is the key of its level.
 
     At level 6, where each device has its own network, the networks take turns. Raises SystemFailure
     if a node does not start or a tier does not report, PeerLost if the device does not answer,

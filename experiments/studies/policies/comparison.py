@@ -1,6 +1,4 @@
-"""A live comparison of policies: episodes on the live system, the same ones in the simulator, and
-the summary.
-"""
+"""A live comparison of policies: live episodes, the same ones simulated, and the summary."""
 
 from __future__ import annotations
 
@@ -48,14 +46,16 @@ class Matchup(msgspec.Struct, frozen=True, kw_only=True):
     """
     sources: RecordSources = RecordSources()
     best_heuristic: str | None = None
-    """The heuristic that costs least in other episodes, to compare the learned policy with; None:
-    the cheapest in this evaluation.
+    """The heuristic that costs least in other episodes, to compare the learned policy with.
+
+    None stands for the cheapest one in this evaluation.
     """
 
 
 def compare(matchup: Matchup, folder: RunFolder, progress: Progress = ignore_progress) -> Summary:
-    """Evaluate all policies on the run's seeds, and write records.jsonl, simulated.jsonl,
-    episodes.csv and summary.json into its folder.
+    """Evaluate all policies on the run's seeds.
+
+    It writes records.jsonl, simulated.jsonl, episodes.csv and summary.json into the run's folder.
 
     Failed episodes are in `Summary.failures`. Raises InvalidInput if all failed, OSError if the
     folder cannot be written, and the exceptions of the first call of `make_system`.
@@ -94,8 +94,9 @@ def compare(matchup: Matchup, folder: RunFolder, progress: Progress = ignore_pro
 
 
 def summarise_run(folder: RunFolder) -> Summary:
-    """Compute the summary of a finished or interrupted live run again from its files, or read that
-    of a simulated run.
+    """Compute the summary of a live run again from its files, or read that of a simulated run.
+
+    The live run may be finished or interrupted.
 
     Raises InvalidInput.
     """

@@ -18,9 +18,7 @@ VERDICTS = {"cheaper": "beats", "unclear": "ties with", "dearer": "loses to"}
 ENOUGH_SEEDS = 5
 """With fewer seeds, intervals are several times longer."""
 OWN_SHARE = 0.99
-"""If a policy decides less than this share of its requests, its figures are partly those of the
-device's fallback.
-"""
+"""Below this share of own decisions, a policy's figures are partly those of the fallback."""
 
 
 def list_disturbances(summary: Summary) -> list[str]:
@@ -36,9 +34,7 @@ def list_disturbances(summary: Summary) -> list[str]:
 
 
 def describe_steal_time(summary: Summary) -> list[str]:
-    """Sentences about steal time: the measures against it, and the policies that it disturbed
-    nevertheless.
-    """
+    """Sentences about steal time: the measures against it, and the policies it still disturbed."""
     notices = [NOTICE] if summary.kept_awake else []
     num_repeated = sum(policy.episodes_repeated for policy in summary.policies.values())
     if num_repeated:
@@ -81,9 +77,7 @@ def describe_few_seeds(summary: Summary) -> list[str]:
 
 
 def describe_fallbacks(summary: Summary) -> list[str]:
-    """A sentence about the policies that decided less than `OWN_SHARE` of their live requests
-    themselves.
-    """
+    """A sentence about the policies that decided less than `OWN_SHARE` of their live requests."""
     shares = {
         name: (policy.fallbacks or 0) / policy.requests for name, policy in summary.policies.items()
     }

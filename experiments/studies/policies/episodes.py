@@ -1,5 +1,6 @@
-"""episodes.csv: the metrics of each policy, training seed and episode, for statistics and plots of
-the user's own.
+"""episodes.csv: the metrics of each policy, training seed and episode.
+
+It serves the user's own statistics and plots.
 """
 
 from __future__ import annotations

@@ -1,5 +1,6 @@
-"""The first lines of a site's report: its policy's gain over never or always offloading, and the
-simulator's error.
+"""The first lines of a site's report.
+
+They have its policy's gain over never or always offloading, and the simulator's error.
 """
 
 from __future__ import annotations

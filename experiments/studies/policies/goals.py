@@ -1,9 +1,9 @@
 """The check of goals in the simulator: whether a policy meets them, and what each goal costs.
 
-A goal is a promise for each device: a share of requests in time (`in_time`), or one of the `LIMITS`
+A goal is a promise for each device: a share of requests on time (`in_time`), or one of the `LIMITS`
 on traffic and energy. At the end of an episode, each goal is "met", "at risk" or "violated" on each
 device. Its cost is the change in latency and misses. The caller supplies the policy: a trained one
-(a bundle), or else the pretrained agent that comes with drlctl.
+(a bundle), or else the pretrained policy that comes with drlctl.
 
 `check_goals` simulates the policy with the scenario's goals. It then changes one goal at a time: it
 leaves the goal out, or multiplies its limit by each of `FACTORS`. `report_goals` shows these rows

@@ -66,13 +66,13 @@ def make_run_report(folder: RunFolder, summary: Summary, *, with_plots: bool) ->
     gains = describe_gains(summary)
     blocks: list[Block] = []
     if (path := RunFolder(folder.profiled).summary).exists():
-        profiled = load_summary(path)
-        gains += describe_gains(profiled)
+        simulated = load_summary(path)
+        gains += describe_gains(simulated)
         blocks = [
-            Text(["", _describe_episodes(profiled)]),
-            make_policies_grid(profiled, name="profiled"),
-            Text([write_headline(profiled)]),
-            *report_goals(profiled.goals),
+            Text(["", _describe_episodes(simulated)]),
+            make_policies_grid(simulated, name="profiled"),
+            Text([write_headline(simulated)]),
+            *report_goals(simulated.goals),
         ]
     opening, *results, files = report.sections
     return Report(
@@ -269,18 +269,8 @@ def _describe_files(summary: Summary, live: Summary | None) -> list[Block]:
         return [Facts(facts)]
 
     name, policy = next(iter(summary.policies.items()))
-    return [
-        Facts(facts),
-        Text(
-            [
-                (
-                    f"This command computes the mean cost of {name}, {policy.cost_mean:.6g}, from"
-                    " the records:"
-                )
-            ]
-        ),
-        Text(
-            [f"jq -s 'map(select(.policy == \"{name}\") | .cost) | add / length' records.jsonl"],
-            "code",
-        ),
-    ]
+    intro = (
+        f"This command computes the mean cost of {name}, {policy.cost_mean:.6g}, from the records:"
+    )
+    command = f"jq -s 'map(select(.policy == \"{name}\") | .cost) | add / length' records.jsonl"
+    return [Facts(facts), Text([intro]), Text([command], "code")]

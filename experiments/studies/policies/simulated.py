@@ -45,11 +45,12 @@ from drlctl.experiments.running.rollout import (
     WithTau,
     is_batched,
     run_on_all_devices,
+    unpack_policy,
 )
 from drlctl.experiments.studies.policies.summary import CLAIRVOYANT, Simulator
 from drlctl.runtime.core.placement import describe_placement
 from drlctl.runtime.host.progress import Progress, divide_progress, ignore_progress
-from drlctl.runtime.messages import Decision, Observation
+from drlctl.runtime.messages import Decision, Observation, TauSpec
 from drlctl.runtime.profiling.profile import Profile
 
 logger = logging.getLogger(__name__)
@@ -120,8 +121,10 @@ class Clairvoyant:
 
 
 def choose_simulator(scenario: Scenario, policies: Iterable[EvaluatedPolicy]) -> Simulator:
-    """The compiled simulator if it models the scenario, and each policy decides many requests at
-    once and needs no outcomes.
+    """Choose the compiled simulator if it can run these policies, else the event-driven one.
+
+    It can if it models the scenario, and each policy decides many requests at once and needs no
+    outcomes.
     """
     deciders = (policy.policy if isinstance(policy, WithTau) else policy for policy in policies)
     if all(map(is_batched, deciders)) and not list_event_driven_features(scenario):
@@ -160,11 +163,8 @@ def simulate(
                 del results[name].columns["right"]
         return Simulated(simulator, results)
 
-    if (
-        not event_driven
-        and choose_simulator(scenario, (policy for each in policies.values() for policy in each))
-        == "compiled"
-    ):
+    everyone = (policy for trainings in policies.values() for policy in trainings)
+    if not event_driven and choose_simulator(scenario, everyone) == "compiled":
         try:
             return run_all("compiled", partial(_run_compiled, scenario, profile, seeds))
         except NoDecision as exc:
@@ -173,16 +173,19 @@ def simulate(
                 " %s",
                 exc,
             )
-    return run_all("event-driven", partial(_run_event_driven, scenario, profile, seeds, fallback))
+    return run_all(
+        "event-driven", partial(_run_event_driven, scenario, profile, seeds, fallback=fallback)
+    )
 
 
 def _run_event_driven(
     scenario: Scenario,
     profile: Profile,
     seeds: Sequence[int],
-    fallback: Policy,
     policy: EvaluatedPolicy,
     progress: Progress,
+    *,
+    fallback: Policy,
 ) -> Results:
     system = EventSystem(scenario, profile, split=SPLIT)
     annotator = Annotator("", scenario, "simulated", RecordSources(exit_ends=profile.exit_ends))
@@ -229,11 +232,7 @@ def _run_together(
     """
     # A training job may run beside the requests. `tau` says how its local steps per round are set,
     # and `rule` decides them.
-    decider, tau, rule = (
-        (evaluated.policy, evaluated.tau, evaluated.rule)
-        if isinstance(evaluated, WithTau)
-        else (evaluated, None, None)
-    )
+    decider, tau, rule = unpack_policy(evaluated)
     policy = cast(BatchPolicy, decider)
     rules = build_owner_rules(scenario, profile, policy.decisions)
     sim = VectorSim(
@@ -245,8 +244,8 @@ def _run_together(
         pool_size=len(seeds),
     )
     job = sim.cost_model.job
-    if rule is None and isinstance(policy, TauRule) and tau is not None and tau.rule == "decided":
-        rule = policy  # it decides the taus too
+    if rule is None:
+        rule = _find_own_tau_rule(policy, tau)
 
     columns: dict[str, FloatArray] = defaultdict(
         lambda: np.full((1, len(seeds), sim.num_requests), np.nan)
@@ -258,30 +257,26 @@ def _run_together(
         rule.reset(seeds[0])
 
     raw = sim.reset(seeds, tau)
+    episodes = np.arange(len(seeds))
     # Request ids count through the requests of device 0, then those of device 1, and so on.
     columns["device"][:] = np.arange(sim.num_requests) // scenario.workload.num_requests
     for number in range(sim.num_requests):
         if number % STEPS_PER_REPORT == 0:
             progress(f"compiled simulator: {evaluated.name}", number / sim.num_requests)
-        columns["arrival_s"][0, np.arange(len(seeds)), sim.request_ids] = sim.arrival_s
         chosen = policy.choose(raw)
         actions = rules.enforce(raw, chosen)
-        columns["replaced"][0, np.arange(len(seeds)), sim.request_ids] = actions != chosen
-        tau_rows = (
-            job.find_rows(rule.choose_taus(raw)) if job is not None and rule is not None else None
-        )
-        decision = sim.decisions[actions[0]]
-        if (
-            job is not None
-            and tau_rows is not None
-            and raw.job is not None
-            and raw.job[JOB_ROW["tau_due"], 0]
-        ):
-            decision = replace(decision, tau=job.taus[tau_rows[0]])
+        columns["arrival_s"][0, episodes, sim.request_ids] = sim.arrival_s
+        columns["replaced"][0, episodes, sim.request_ids] = actions != chosen
 
-        first_actions[int(sim.request_ids[0])] = ChosenAction(
-            decision, describe_placement(decision, profile.exit_ends)
-        )
+        decision = sim.decisions[actions[0]]  # of the first episode
+        tau_rows = None
+        if job is not None and rule is not None:
+            tau_rows = job.find_rows(rule.choose_taus(raw))
+            if _is_first_tau_due(raw):
+                decision = replace(decision, tau=job.taus[tau_rows[0]])
+
+        placement = describe_placement(decision, profile.exit_ends)
+        first_actions[int(sim.request_ids[0])] = ChosenAction(decision, placement)
         step = sim.step(actions, tau_rows)
 
         # Any number of requests end in a step. `env` and `request` have the episode and the id of
@@ -296,6 +291,18 @@ def _run_together(
         columns[name_term_column(TRAINING_TERM)][:] = job_cost
         columns["cost"] += job_cost
     return Results(seeds=tuple(seeds), columns=dict(columns), first_actions=first_actions)
+
+
+def _find_own_tau_rule(policy: BatchPolicy, tau: TauSpec | None) -> TauRule | None:
+    """The policy itself, if it can decide taus and the job leaves them to it."""
+    if isinstance(policy, TauRule) and tau is not None and tau.rule == "decided":
+        return policy
+    return None
+
+
+def _is_first_tau_due(raw: RawState) -> bool:
+    """Whether the training job of the first episode needs a new tau with this request."""
+    return raw.job is not None and bool(raw.job[JOB_ROW["tau_due"], 0])
 
 
 def _extract_columns(ended: EndedBatch) -> dict[str, FloatArray]:

@@ -83,6 +83,14 @@ def summarise(
     policies = dict(sorted(policies.items(), key=lambda item: item[1].cost_mean))
     best = _choose_best_heuristic(policies, learned, info.best_heuristic)
     cheapest = _choose_best_heuristic(policies, learned, None)
+    comparison = None
+    hindsight = None
+    if learned and best:
+        chosen_before = best == info.best_heuristic
+        comparison = _compare_with_best(learned, best, results, groups, chosen_before=chosen_before)
+    if learned and cheapest and cheapest != best:
+        hindsight = _compare_with_best(learned, cheapest, results, groups, chosen_before=False)
+
     return Summary(
         run=info.name,
         scenario=scenario.name,
@@ -108,12 +116,8 @@ def summarise(
         learned=learned,
         reference=reference if reference in results else None,
         policies=policies,
-        comparison=_compare_with_best(learned, best, best == info.best_heuristic, results, groups)
-        if learned and best
-        else None,
-        hindsight=_compare_with_best(learned, cheapest, False, results, groups)
-        if learned and cheapest and cheapest != best
-        else None,
+        comparison=comparison,
+        hindsight=hindsight,
         sim_to_live=gap,
         failures=tuple(failures),
     )
@@ -139,14 +143,15 @@ def _summarise_policy(arm: Results, reference: Results | None) -> PolicySummary:
         arm.split_by_episode("cost"), [arm.average_by_training("cost")], is_cost=True
     )
     terms = (*TERMS, TRAINING_TERM) if _has_job(arm) else TERMS
+    difference = None
+    if reference is not None and _can_compare(arm, reference):
+        difference = compute_difference(arm, reference)
     return PolicySummary(
         **measure(arm, PolicySummary),
         episodes=len(arm.seeds),
         trainings=arm.num_trainings,
         cost_ci95=(cost.low, cost.high),
-        difference=compute_difference(arm, reference)
-        if reference is not None and _can_compare(arm, reference)
-        else None,
+        difference=difference,
         cost_terms={term: arm.mean(name_term_column(term)) or 0.0 for term in terms},
     )
 
@@ -166,6 +171,7 @@ def _can_compare(arm: Results, reference: Results) -> bool:
 def _add_details(policy: PolicySummary, arm: Results, records: Sequence[Record]) -> PolicySummary:
     parts = [split_latency(record.breakdown) for record in records if not record.failed]
     exits = Counter(str(record.exit) for record in records if record.exit is not None)
+    part_names = parts[0] if parts else ()
     return replace(
         policy,
         memory_bytes={
@@ -180,9 +186,7 @@ def _add_details(policy: PolicySummary, arm: Results, records: Sequence[Record])
             str(seed): float(costs.mean())
             for seed, costs in zip(arm.seeds, arm.split_by_episode("cost"), strict=True)
         },
-        latency_parts_s={name: fmean(each[name] for each in parts) for name in parts[0]}
-        if parts
-        else {},
+        latency_parts_s={name: fmean(each[name] for each in parts) for name in part_names},
         decisions=_compute_decision_shares(records),
         host_steal_max=max(
             (record.host_steal for record in records if record.host_steal is not None), default=None
@@ -210,10 +214,9 @@ def _summarise_jobs(records: Sequence[Record]) -> JobSummary | None:
 def _choose_best_heuristic(
     policies: Mapping[str, PolicySummary], learned: str | None, chosen: str | None
 ) -> str | None:
-    """The heuristic that was `chosen` beforehand, or else the cheapest, among those with the most
-    episodes.
+    """The heuristic that was `chosen` beforehand, or else the cheapest.
 
-    `policies` is sorted.
+    Only those with the most episodes count. `policies` is sorted.
     """
     names = select_heuristics(policies, learned)
     complete = [
@@ -229,9 +232,10 @@ def _choose_best_heuristic(
 def _compare_with_best(
     learned: str,
     best: str,
-    chosen_before: bool,
     results: Mapping[str, Results],
     groups: Mapping[str, Sequence[Record]],
+    *,
+    chosen_before: bool,
 ) -> HeadToHead | None:
     arm, reference = pair_arms(results[learned], results[best])
     found = compute_difference(arm, reference)

@@ -97,8 +97,9 @@ class HeadToHead(msgspec.Struct, frozen=True, kw_only=True):
     policy: str
     """The learned policy."""
     reference: str
-    """The heuristic with the lowest mean cost in the simulator, on other seeds, or else in this run
-    among those that ran on most seeds.
+    """The heuristic with the lowest mean cost in the simulator, on other seeds.
+
+    Otherwise it is the cheapest in this run, among those that ran on most seeds.
     """
     chosen_before: bool
     """Whether that heuristic was chosen on other seeds."""
@@ -162,8 +163,10 @@ class Summary(msgspec.Struct, frozen=True, kw_only=True):
 
 
 def select_heuristics(names: Iterable[str], learned: str | None) -> list[str]:
-    """Select the heuristics: all names except the clairvoyant bound, the learned policy, and its
-    variants like `learned, tau 5`.
+    """Select the heuristics among these names.
+
+    That leaves out the clairvoyant bound, the learned policy, and its variants like `learned, tau
+    5`.
     """
     return [name for name in names if name.partition(", ")[0] not in (learned, CLAIRVOYANT)]
 

@@ -1,6 +1,4 @@
-"""The report of a sweep: simulated comparisons of the same policies, one for each value of a
-scenario's key.
-"""
+"""The report of a sweep: simulated comparisons of the same policies for each value of a key."""
 
 from __future__ import annotations
 

@@ -1,5 +1,4 @@
-"""The effect of a technique: its metrics off and on, and the paired differences with their
-intervals.
+"""The effect of a technique: its metrics off and on, and the paired differences with intervals.
 
 A technique, such as a cache or a codec, has two settings: off and on. The code also calls them arms
 or trials, and records name them as policies. They run in turns. A block is one episode of each,
@@ -89,9 +88,9 @@ def measure_setting(label: str, results: Results) -> TrialFigures:
 def compute_change(off: Results, on: Results) -> Change:
     """The change from off to on, which have the same requests."""
     if compute_accuracy(off) is not None and compute_accuracy(on) is not None:
-        right = compute_difference(on, off, "right")
+        accuracy = compute_difference(on, off, "right")
     else:
-        right = None
+        accuracy = None
 
     energy = compute_difference(on, off, "energy_joules")
     sent_off, sent_on = (
@@ -99,7 +98,7 @@ def compute_change(off: Results, on: Results) -> Change:
     )
     return Change(
         latency=_estimate_latency_change(off, on),
-        accuracy=right.absolute if right is not None else None,
+        accuracy=accuracy.absolute if accuracy is not None else None,
         energy=energy.relative if energy is not None else None,
         link_bytes=float(sent_on / sent_off - 1) if sent_off > 0 else None,
     )

@@ -23,20 +23,21 @@ _PANELS: tuple[tuple[str, bool, Callable[[Effect], Estimate | None]], ...] = (
 
 
 def draw_technique_changes(effects: Sequence[Effect]) -> Figure:
-    """On minus off for each technique, with 95 % intervals where there are some; bars of changes
-    for the worse are hatched.
+    """On minus off for each technique, with 95 % intervals where there are some.
+
+    The bars of changes for the worse are hatched.
     """
     figure = Figure(figsize=(COLUMN_INCHES, 0.8 + 0.3 * len(effects)))
     grid = figure.subplots(2, 2, sharey=True)
     for axes, (title, less_is_better, value) in zip(grid.ravel(), _PANELS, strict=True):
-        _draw_panel(axes, [value(effect) for effect in effects], less_is_better)
+        _draw_panel(axes, [value(effect) for effect in effects], less_is_better=less_is_better)
         axes.set_title(title)
     grid[0, 0].set_yticks(np.arange(len(effects)), [effect.technique for effect in effects])
     grid[0, 0].set_ylim(len(effects) - 0.4, -0.6)
     return figure
 
 
-def _draw_panel(axes: Axes, changes: Sequence[Estimate | None], less_is_better: bool) -> None:
+def _draw_panel(axes: Axes, changes: Sequence[Estimate | None], *, less_is_better: bool) -> None:
     shown = [
         abs(100 * value)
         for change in changes

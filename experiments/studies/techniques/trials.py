@@ -45,9 +45,7 @@ FRAMES_PER_IMAGE = 3.0
 FRAMES_PER_SCENE = 6.0
 FILTER_LEVELS = 12.0
 FILTER_AGE_S = 2.0
-"""The filter skips frames that differ by less than `FILTER_LEVELS` grey levels, for at most
-`FILTER_AGE_S`.
-"""
+"""The filter skips frames that differ by less than FILTER_LEVELS grey levels, up to this age."""
 NEIGHBOUR = "neighbour"
 FLOOD_LOAD = 1.5
 """Load of the edge by another tenant, seconds of work per second; above 1 is overload."""
@@ -83,8 +81,9 @@ class Technique(msgspec.Struct, frozen=True, kw_only=True):
 
 
 def list_technique_names(variants: Iterable[str], codecs: Iterable[str]) -> tuple[str, ...]:
-    """Names of all techniques for a model with these variants and for these codecs, known before
-    anything is measured.
+    """The names of all techniques for a model with these variants, and for these codecs.
+
+    They are known before anything is measured.
     """
     return (
         *("partition", "early exit", "confidence exits", "cascade"),
@@ -184,8 +183,9 @@ def make_decision_techniques(scenario: Scenario, cost_model: CostModel) -> tuple
 def _make_cascade(
     scenario: Scenario, cost_model: CostModel, cascades: Collection[Decision]
 ) -> tuple[Technique, ...]:
-    """The fastest lossy variant on the device, alone and as the first step of a cascade; nothing
-    for a model without one.
+    """The fastest lossy variant on the device, alone and as the first step of a cascade.
+
+    The result is empty for a model without such a variant.
     """
     home = _find_on_device(cost_model)
     lossy = [

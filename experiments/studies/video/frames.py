@@ -26,8 +26,9 @@ FramesBySize = dict[tuple[int, int], list[np.ndarray]]
 
 
 def encode_frames(source: str, count: int) -> FramesBySize:
-    """Encode the first frames of a video, or the first images of a folder in the order of the
-    numbers in their names.
+    """Encode the first frames of a video, or the first images of a folder.
+
+    Images are in the order of the numbers in their names.
 
     Raises InvalidDataset for too few frames, for different sizes, and for one that cannot be read;
     MissingExtra for a video.

@@ -1,5 +1,6 @@
-"""The video study: send every frame to live nodes in every view (a model at a resolution), and
-compare the settings.
+"""The video study: send every frame to live nodes in every view, and compare the settings.
+
+A view is a model at a resolution.
 """
 
 from __future__ import annotations
@@ -114,8 +115,9 @@ def compare_settings(
     root: Path,
     run_name: str | None,
 ) -> RunFolder:
-    """Rank the settings on the first half of the frames, test the strategies on the second, and
-    write video.json into a run folder.
+    """Rank the settings on the first half of the frames, and test the strategies on the second.
+
+    The results go into video.json in a new run folder.
 
     Raises InvalidInput if a half has no object, because every setting would then look right.
     """

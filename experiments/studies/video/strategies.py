@@ -2,7 +2,7 @@
 
 No request is sent here.
 
-A view is a model at a resolution, and run.py records its prediction to every frame. A setting
+A view is a model at a resolution, and run.py records its prediction for every frame. A setting
 analyses every n-th frame in one view. The golden setting analyses every frame in the first view,
 and its objects count as the truth. A strategy either keeps one setting (`score_fixed`), or chooses
 anew in each window of frames (`score_retuned`).
@@ -39,7 +39,7 @@ class FrameCost(msgspec.Struct, frozen=True):
 
 
 class Analysis(NamedTuple):
-    """The prediction to one frame."""
+    """The prediction for one frame."""
 
     objects: np.ndarray
     """[N, 6] as from `find_objects`, but with corners as shares of the frame's size."""
@@ -47,9 +47,7 @@ class Analysis(NamedTuple):
 
 
 class CameraSetting(NamedTuple):
-    """A view, which names a model and a resolution, and the distance between two frames that are
-    analysed.
-    """
+    """A view, which is a model at a resolution, and the distance between two analysed frames."""
 
     view: str
     interval: int = 1
@@ -88,7 +86,7 @@ class CameraTuner:
     def __init__(
         self, predictions: Mapping[str, Sequence[Analysis]], target: float, cost: CostName
     ) -> None:
-        self._answers = predictions
+        self._predictions = predictions
         self._target = target
         self._cost = cost
         self.settings = [
@@ -97,8 +95,10 @@ class CameraTuner:
         self.golden = self.settings[0]
 
     def rank(self, settings: Sequence[CameraSetting], frames: range) -> list[CameraSetting]:
-        """Sort settings: those that reach the target on these frames by rising cost, then the
-        others by falling accuracy.
+        """Sort the settings by how they do on these frames.
+
+        Those that reach the target come first, by rising cost. The others follow by falling
+        accuracy.
         """
 
         def compute_key(setting: CameraSetting) -> tuple[float, ...]:
@@ -118,8 +118,10 @@ class CameraTuner:
         return self._score(name, [setting], frames, setting.choose_requests(frames))
 
     def score_retuned(self, candidates: Sequence[CameraSetting], frames: range) -> StrategyRow:
-        """Try the candidates beside the golden setting at the start of each window, and use the
-        best one for its rest.
+        """Choose a setting anew in each window.
+
+        The candidates are tried beside the golden setting at the start of the window, and the best
+        one is used for its rest.
         """
         chosen = []
         shown = []
@@ -151,8 +153,8 @@ class CameraTuner:
         num_objects = 0
         num_matched = 0
         for frame, (view, analysed) in zip(frames, shown, strict=True):
-            found = self._answers[view][analysed].objects
-            expected = self._answers[self.golden.view][frame].objects
+            found = self._predictions[view][analysed].objects
+            expected = self._predictions[self.golden.view][frame].objects
             count = len(found) + len(expected)
             num_objects += count
             # F1 times the number of objects on both sides is twice the number of matches. So the
@@ -161,7 +163,7 @@ class CameraTuner:
 
         accuracy = num_matched / num_objects if num_objects else 1.0
         costs = [
-            msgspec.structs.astuple(self._answers[view][frame].cost)
+            msgspec.structs.astuple(self._predictions[view][frame].cost)
             for view, frame in {*shown, *tried}
         ]
         mean = np.sum(costs, axis=0) / len(frames)

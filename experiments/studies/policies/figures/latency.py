@@ -81,15 +81,11 @@ def draw_latency_breakdown(data: PlotData) -> Figure | None:
     axes = figure.subplots()
     axes.set_xlabel("mean latency, ms")
     axes.invert_yaxis()
+    parts_by_policy = [data.summary.policies[name].latency_parts_s for name in names]
     start = np.zeros(len(names))
     for place, activity, parts in _PATH:
-        mean_ms = np.array(
-            [
-                1e3
-                * sum(data.summary.policies[name].latency_parts_s.get(part, 0.0) for part in parts)
-                for name in names
-            ]
-        )
+        means_s = [sum(own.get(part, 0.0) for part in parts) for own in parts_by_policy]
+        mean_ms = 1e3 * np.array(means_s)
         if mean_ms.any():
             axes.barh(
                 names,

@@ -1,5 +1,6 @@
-"""The timeline of one episode: load and bandwidth, the actions of two policies, and their latencies
-against the SLO.
+"""The timeline of one episode: load and bandwidth, and two policies' actions and latencies.
+
+The latencies are drawn against the SLO.
 """
 
 from __future__ import annotations
@@ -43,9 +44,7 @@ PANELS: dict[str, Callable[[ChosenAction], str | int | None]] = {
 
 
 def draw_timeline(data: PlotData) -> Figure:
-    """The first episode of the learned policy and the best baseline, or else of the two best
-    policies.
-    """
+    """The first episode of the learned policy and the best baseline, or else of the best two."""
     summary = data.summary
     if summary.comparison is None:
         names = sorted(summary.policies, key=lambda name: name != summary.learned)[:2]
