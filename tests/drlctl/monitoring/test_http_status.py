@@ -242,7 +242,7 @@ def test_unread_responses_share_one_budget(
                 Healthy(),
                 "",
                 from_file(used),
-                {"/large": lambda _: HttpResponse(body)},
+                more={"/large": lambda _: HttpResponse(body)},
             )
         ) as pages,
         connect(pages, used) as deaf,
