@@ -70,10 +70,24 @@ GROUPS = {
     "Models": (models,),
 }
 """Heading in `drlctl --help` -> modules of its commands."""
+RENAMED_OPTIONS = {
+    "--trial": "--canary",
+    "--no-trial": "--no-canary",
+    "--answer": "--prediction-type",
+}
+"""Options of earlier versions, and their successors."""
 
 
 class Commands(TyperGroup):
     """All commands. An exception that one raises becomes a message and an exit code."""
+
+    def parse_args(self, ctx: Any, args: list[str]) -> list[str]:
+        """Refuse a renamed option of any command, and name its successor."""
+        for word in args:
+            option = word.partition("=")[0]
+            if option in RENAMED_OPTIONS:
+                ctx.fail(f"{option} is now {RENAMED_OPTIONS[option]}")
+        return super().parse_args(ctx, args)
 
     def invoke(self, ctx: Any) -> Any:
         """Run the command. `ctx` is typer's context."""
@@ -93,23 +107,11 @@ class Commands(TyperGroup):
                 )
 
 
-RENAMED_OPTIONS = {
-    "--trial": "--canary",
-    "--no-trial": "--no-canary",
-    "--answer": "--prediction-type",
-}
-"""Options of earlier versions, and their successors."""
-
-
 class Command(TyperCommand):
     """A command that accepts `--site=FOLDER` even if --site is a flag and FOLDER an argument."""
 
     def parse_args(self, ctx: Any, args: list[str]) -> list[str]:
         """Parse the words of the command line. `ctx` is typer's context."""
-        for old, new in RENAMED_OPTIONS.items():
-            if any(word.partition("=")[0] == old for word in args):
-                ctx.fail(f"{old} is now {new}")
-
         has_site_flag = any(
             "--site" in parameter.opts and getattr(parameter, "is_flag", False)
             for parameter in self.params
