@@ -194,8 +194,9 @@ RENAMED = {"answer": "prediction_type", "generalist": "pretrained"}
 
 
 def describe_unknown_name(kind: str, name: str, known: Iterable[str]) -> str:
-    """The message for a name that does not exist: `unknown codec 'int9'; did you mean 'int8'? There
-    is fp16, int8`.
+    """The error message for a name that does not exist.
+
+    An example is `unknown codec 'int9'; did you mean 'int8'? There is fp16, int8`.
     """
     names = list(known)
     similar = find_similar_name(name, names)

@@ -1,5 +1,6 @@
-"""The labelled examples of a model, and the results of its exits on them, in one file next to the
-manifest.
+"""The labelled examples of a model, and the results of its exits on them.
+
+Both are stored in one file next to the manifest.
 """
 
 from __future__ import annotations
@@ -27,10 +28,10 @@ class Examples(msgspec.Struct, frozen=True, kw_only=True):
     """One split of the data: inputs and labels."""
 
     images: np.ndarray | ImageFiles
-    """[N, 1, ...] with the dtype of the model's input; images are uint8 [N, 1, C, H, W]. images[i]
-    is the input of one request.
+    """The inputs, [N, 1, ...] with the dtype of the model's input.
 
-    Images that came as files are kept as files, and decoded when they are read.
+    `images[i]` is the input of one request. Images are uint8 [N, 1, C, H, W]. Those that came as
+    files are kept as files, and decoded when they are read.
     """
     labels: np.ndarray
     """int64 [N], indices of the manifest's classes; -1 without data.
@@ -70,8 +71,9 @@ class Examples(msgspec.Struct, frozen=True, kw_only=True):
         return [self.inputs(index) for index in range(len(self.labels))]
 
     def get_sent_inputs(self, index: int) -> list[np.ndarray]:
-        """All inputs of one request, as a client sends them: an image file is a tensor uint8
-        [number of bytes].
+        """All inputs of one request, as a client sends them.
+
+        An image file is sent as a tensor uint8 [number of bytes].
         """
         if isinstance(self.images, ImageFiles):
             return [np.frombuffer(self.images.files[index], np.uint8)]
@@ -93,10 +95,9 @@ class ExitResults(msgspec.Struct, frozen=True, kw_only=True):
     """float64 [num_exits, N]: normalised entropy of the logits (runtime/inference/early_exit.py).
     """
     checks: np.ndarray | None = None
-    """float32 [num_exits, N]: a classifier's comparisons with the full model
-    (runtime/inference/calibration.py).
+    """A classifier's comparisons with the full model, float32 [num_exits, N].
 
-    It is None if not stored.
+    It is None if they were not stored. See runtime/inference/calibration.py.
     """
 
 
@@ -254,7 +255,8 @@ def load_sample_results(directory: Path, split: str, variant: str) -> ExitResult
 
 
 def sample_indices(count: int, most: int = MAX_SAMPLE) -> np.ndarray:
-    """Increasing indices, int64 [min(count, most)], evenly spread, so that data sorted by class
-    stay balanced.
+    """Evenly spread indices in increasing order, int64 [min(count, most)].
+
+    The even spread keeps a sample balanced if the data are sorted by class.
     """
     return np.linspace(0, count - 1, min(count, most)).round().astype(np.int64)

@@ -1,7 +1,7 @@
-"""Blocking downloads: the files of a release from the controller, which resume after a break, and a
-manifest from a device.
+"""Blocking downloads of a release's files from the controller, and of a manifest from a device.
 
-The connection is not emulated, so downloads take the time of the real network.
+The download of a file resumes after an interruption. The connection is not emulated, so downloads
+take the time of the real network.
 """
 
 from __future__ import annotations

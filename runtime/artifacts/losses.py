@@ -34,20 +34,20 @@ MIN_AGREEMENT = 1 / 3
 A late response is worth more.
 """
 CODEC_SUFFIX = "-codec"
-"""Suffix that distinguishes the tensor codecs `int8` and `fp16` from the model variants of the same
-names.
-"""
+"""Distinguishes the tensor codecs `int8` and `fp16` from the model variants of the same names."""
 IMAGE_CODECS = ("jpeg75", "webp30")
 """The codecs for images that a build tests, and that the pretrained policy can choose."""
 MIN_EXAMPLES = 10
-"""Graceful degradation never uses a technique for which fewer examples count, because it may be
-blind.
+"""The fewest examples that must count before graceful degradation may use a technique.
+
+With fewer, the comparison may miss the technique's errors.
 """
 
 
 class Evidence(msgspec.Struct, frozen=True, kw_only=True):
-    """The predictions of one lossy choice, compared with the exact ones
-    (runtime/models/building/evidence.py).
+    """The predictions of one lossy choice, compared with the exact ones.
+
+    runtime/models/building/evidence.py makes the comparison.
     """
 
     techniques: tuple[str, ...]

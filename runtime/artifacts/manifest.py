@@ -57,8 +57,9 @@ WEIGHTS_NAME = "weights.safetensors"
 SMALL_WEIGHTS_BYTES = 4 << 20
 """If a variant's weights are smaller than this, each of its segments has its own session."""
 LARGE_WEIGHTS_BYTES = 32 << 20
-"""The whole network gets its own session, beside those of the stages, if that session would copy
-fewer bytes of weights than this.
+"""The size of copied weights from which the whole network gets no session of its own.
+
+If such a session would copy fewer bytes, it is opened beside those of the stages.
 """
 MIN_SIMILARITY = 1e-9
 """The lowest similarity assigned to data that leave the device.
@@ -111,15 +112,17 @@ class VariantInfo(msgspec.Struct, frozen=True, kw_only=True):
     Those in `cuts` and `outputs` are then the shapes of a typical request.
     """
     parameters: dict[str, tuple[int | float, ...]] = {}
-    """The values of tensors that hold sizes or settings, which measurements cannot replace by
-    random ones. The key "2/0" stands for tensor 0 of cut 2.
+    """The values of tensors that hold sizes or settings.
+
+    Measurements cannot replace these by random values. The key "2/0" stands for tensor 0 of cut 2.
     """
     segments: dict[str, SegmentFile]
     weights: StoredFile | None = None
     """safetensors file with the large tensors, each once. None if there are none."""
     outputs: tuple[tuple[TensorSpec, ...], ...] = ()
-    """Tensors of each exit's prediction: logits of a classifier, an image, or several such as
-    classes and boxes.
+    """The tensors of each exit's prediction.
+
+    These are a classifier's logits, an image, or several tensors such as classes and boxes.
     """
     stage_reference_s: tuple[float, ...]
     """Median seconds of each stage on the host that built the model.
@@ -146,10 +149,9 @@ class VariantInfo(msgspec.Struct, frozen=True, kw_only=True):
     exit_shares: tuple[float, ...] = ()
     """Share of the validation examples that stop at each exit."""
     checks: tuple[tuple[float, ...], ...] = ()
-    """For each exit of a classifier, its checks on the validation examples
-    (runtime/inference/calibration.py).
+    """For each exit of a classifier, its checks on the validation examples.
 
-    Cascades start from them.
+    Cascades start from them. See runtime/inference/calibration.py.
     """
     reconstruction_ssim: tuple[float, ...] = ()
     """Structural similarity between images and their best reconstruction from each cut 0..S.
@@ -162,8 +164,9 @@ class VariantInfo(msgspec.Struct, frozen=True, kw_only=True):
     num_parameters: int = 0
     """Number of parameters of the trained network with all exits."""
     flops: int = 0
-    """Operations for one input through all stages and heads, as counted by
-    `drlctl.runtime.models.learn.counting`.
+    """The number of operations for one input through all stages and heads.
+
+    `drlctl.runtime.models.learn.counting` counts them.
     """
 
     @property
@@ -174,7 +177,10 @@ class VariantInfo(msgspec.Struct, frozen=True, kw_only=True):
         )
 
     def compute_exit_costs_s(self, exit_ends: tuple[int, ...]) -> list[float]:
-        """Reference seconds until each exit: its stages, its head, and the heads of earlier exits."""
+        """The reference seconds until each exit.
+
+        They cover its stages, its head, and the heads of earlier exits.
+        """
         return [
             sum(self.stage_reference_s[:end]) + sum(self.head_reference_s[: exit + 1])
             for exit, end in enumerate(exit_ends)
@@ -186,11 +192,10 @@ class VariantInfo(msgspec.Struct, frozen=True, kw_only=True):
         return self.weights is None or self.weights.num_bytes < SMALL_WEIGHTS_BYTES
 
     def is_worth_a_session(self, start: int, stop: int, shared_bytes: int = 0) -> bool:
-        """Whether stages [start, stop) get a session of their own, which copies the weights except
-        `shared_bytes` of them.
+        """Whether stages [start, stop) get a session of their own.
 
-        A chain of the stages' sessions takes 7 to 20 % more time (ResNet-18 and MobileNetV2 in
-        eight stages).
+        Such a session copies the weights, except for `shared_bytes` of them. A chain of the stages'
+        sessions takes 7 to 20 % more time (ResNet-18 and MobileNetV2 in eight stages).
         """
         if stop - start < 2 or self.weights is None or self.is_small:
             return True
@@ -200,11 +205,10 @@ class VariantInfo(msgspec.Struct, frozen=True, kw_only=True):
     def list_sessions(
         self, start: int, stop: int, exit: int | None, *, is_compact: bool = False
     ) -> list[tuple[int, int, int | None]]:
-        """The segments whose sessions a node needs to compute stages [start, stop) and the head of
-        `exit`, if any.
+        """The segments whose sessions compute stages [start, stop) and the head of `exit`, if any.
 
-        `is_compact`: whether to save memory with a chain of single stages, even if one session
-        would be faster.
+        With `is_compact`, a chain of single stages saves memory, even if one session would be
+        faster.
         """
         must_chain = is_compact and stop - start > 1 and not self.is_small
         if self.is_worth_a_session(start, stop) and not must_chain:
@@ -220,7 +224,7 @@ class VariantInfo(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class ImageInput(ImageSpec, frozen=True, kw_only=True):
-    """How nodes turn an image file into the input of a model, and how long they take to decode it."""
+    """How nodes turn an image file into a model's input, and how long decoding takes."""
 
     decode_s: float = 0.0
     """Reference seconds for any file on the host that built the model."""
@@ -261,11 +265,10 @@ class Manifest(msgspec.Struct, frozen=True, kw_only=True, dict=True):
     output_names: tuple[str, ...] = ()
     """Names of the tensors of the last exit's prediction, such as the keys of a dictionary."""
     own_inputs: tuple[TensorType, ...] = ()
-    """The inputs of a user's network, which its first stage takes, and which a request may have in
-    place of an image.
+    """The inputs that the first stage of a user's network takes.
 
-    Empty for a network that drlctl has trained or comes with. It takes the tensors of cut 0, and
-    normalises images itself.
+    A request may carry them in place of an image. There are none for a network that drlctl has
+    trained or comes with, which takes the tensors of cut 0 and normalises images itself.
     """
     own_outputs: tuple[TensorType, ...] = ()
     """The outputs of a user's network."""
@@ -293,8 +296,9 @@ class Manifest(msgspec.Struct, frozen=True, kw_only=True, dict=True):
     It is empty for other models.
     """
     is_unlabelled: bool = False
-    """Whether the full model's predictions stand in for labels, so that each accuracy is only the
-    agreement with it.
+    """Whether the full model's predictions stand in for labels.
+
+    If so, each accuracy is only the agreement with the full model.
     """
 
     @functools.cached_property
@@ -359,8 +363,9 @@ class Manifest(msgspec.Struct, frozen=True, kw_only=True, dict=True):
             )
 
     def check_tensors(self, variant: str, cut: int, specs: tuple[TensorSpec, ...]) -> None:
-        """Raise InvalidTensor unless these are the specifications of the tensors of the cut, or cut
-        0 and an image file.
+        """Raise InvalidTensor unless `specs` describes the tensors of the cut.
+
+        At cut 0, an image file is valid too.
         """
         info = self.variants[variant]
         expected = info.cuts[cut]
@@ -400,8 +405,9 @@ class Manifest(msgspec.Struct, frozen=True, kw_only=True, dict=True):
         )
 
     def decode(self, file: np.ndarray, variant: str = "") -> np.ndarray:
-        """An image file uint8 [number of bytes] -> the pixels of the model's input, or of a
-        variant's own.
+        """Decode an image file into the pixels of the model's input, or of a variant's own input.
+
+        The file is a tensor uint8 [number of bytes].
 
         Raises InvalidImage.
         """
@@ -462,10 +468,10 @@ class Manifest(msgspec.Struct, frozen=True, kw_only=True, dict=True):
         return self.exit_ends[decision.exit]
 
     def get_similarity(self, decision: Decision) -> float:
-        """Structural similarity between an image and what can be rebuilt of it from the tensors
-        that leave the device.
+        """How well an image can be reconstructed from the tensors that leave the device.
 
-        0 if nothing leaves, and 1 for the input itself and for cuts that were not measured.
+        The result is the structural similarity (SSIM) of image and reconstruction. It is 0 if
+        nothing leaves, and 1 for the input itself and for cuts that were not measured.
         """
         return look_up_similarity(
             self.variants[decision.variant].reconstruction_ssim, decision, self.end(decision)
@@ -518,9 +524,7 @@ class Manifest(msgspec.Struct, frozen=True, kw_only=True, dict=True):
                 return bodies + last + heads
 
     def list_stages(self) -> list[tuple[int, int, int | None]]:
-        """(start, stop, exit) of each single stage, with the head of the exit that follows it, if
-        any.
-        """
+        """Each single stage as (start, stop, exit), with the exit that follows it, if any."""
         exits = {end: exit for exit, end in enumerate(self.exit_ends)}
         return [(stage, stage + 1, exits.get(stage + 1)) for stage in range(self.num_stages)]
 
@@ -601,8 +605,9 @@ class Manifest(msgspec.Struct, frozen=True, kw_only=True, dict=True):
         return expected_s
 
     def measure_scale(self, variant: str, cut: int, specs: Sequence[TensorSpec]) -> float:
-        """The size of a request's tensors at a cut, relative to those for which the reference times
-        were measured.
+        """The size of a request's tensors at a cut, relative to the typical size.
+
+        The reference times were measured for the typical size.
         """
         typical = self.variants[variant].cuts[cut]
         if specs == typical or (cut == 0 and self.is_file(specs)):

@@ -1,5 +1,6 @@
-"""The meaning of a model's outputs: which of them have the prediction, and how classes and objects
-are read from them.
+"""The meaning of a model's outputs.
+
+It says which outputs hold the prediction, and how classes and objects are read from them.
 """
 
 from __future__ import annotations
@@ -48,8 +49,9 @@ class Reading(msgspec.Struct, frozen=True, kw_only=True):
     """Whether a classifier with two classes returns only one score, for the second class."""
 
     def expand_scores(self, scores: np.ndarray) -> np.ndarray:
-        """The model's scores [..., C], or [..., 1] if it is binary -> a score for each class,
-        float64 [..., C].
+        """Convert the model's scores to one score for each class, float64 [..., C].
+
+        The scores are [..., C], or [..., 1] if the model is binary.
 
         A probability p becomes (1 - p, p). A logit z becomes (-z / 2, z / 2), whose softmax ends
         with the sigmoid of z.
@@ -68,9 +70,7 @@ class Reading(msgspec.Struct, frozen=True, kw_only=True):
         return np.log(np.maximum(values, 1e-300))
 
     def to_probabilities(self, scores: np.ndarray, kind: str) -> np.ndarray:
-        """Scores [..., C] of a prediction of the kind CLASS or LABELS -> probabilities, float64
-        [..., C].
-        """
+        """Convert the scores [..., C] of a CLASS or LABELS prediction to float64 probabilities."""
         values = self.expand_scores(scores) if self.is_binary else scores.astype(np.float64)
         if self.scores == PROBABILITIES:
             return values

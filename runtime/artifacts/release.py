@@ -1,5 +1,6 @@
-"""A release: a signed document that names versions of models and their policies by the hashes of
-their files.
+"""Releases, which are signed documents that name versions of models and their policies.
+
+A release identifies them by the hashes of their files.
 """
 
 from __future__ import annotations
@@ -46,8 +47,9 @@ class ReleasedMove(msgspec.Struct, frozen=True, kw_only=True):
 
     source: Name
     source_key: str
-    """The public key of `source`, so that the move does not apply to a later machine of the same
-    name.
+    """The public key of `source`.
+
+    It keeps the move from applying to a later machine of the same name.
     """
     target: Name
     target_address: Address

@@ -27,8 +27,9 @@ class Segment(msgspec.Struct, frozen=True, kw_only=True):
 
 
 def list_files(manifest: Manifest, tier: Tier, absent: Container[str] = ()) -> list[StoredFile]:
-    """The files that a tier needs for all variants but the absent ones, each once: graphs, and the
-    weights that they use.
+    """The graphs and weights that a tier needs for all variants but the absent ones.
+
+    Each file is listed once.
     """
     files: dict[str, StoredFile] = {}
     for info in (info for name, info in manifest.variants.items() if name not in absent):

@@ -1,5 +1,6 @@
-"""The content hash of an ONNX file, by which an application's session finds the site's copy of its
-model.
+"""The content hash of an ONNX file.
+
+An application's session uses it to find the site's copy of its model.
 """
 
 from __future__ import annotations

@@ -157,8 +157,9 @@ class ArtifactStore:
         _remove(self.directory / f".{sha256}")
 
     def hold(self, holder: Hashable, hashes: Collection[str]) -> None:
-        """Exclude these files from eviction, even if they do not exist yet, until `holder` holds
-        others.
+        """Protect these files from eviction until `holder` holds others.
+
+        The files need not exist yet.
         """
         with self._lock:
             self._held[holder] = frozenset(hashes)

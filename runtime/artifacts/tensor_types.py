@@ -1,5 +1,6 @@
-"""The inputs and outputs of a user's model as its file declares them: names, types, and shapes that
-may vary.
+"""The inputs and outputs of a user's model, as its file declares them.
+
+Each has a name, a type, and a shape that may vary.
 """
 
 from __future__ import annotations
@@ -39,8 +40,9 @@ class TensorType(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     None for the whole shape: the number of axes is not declared.
     """
     map_keys: tuple[int | str, ...] = ()
-    """The key of each column, if the file returns this output as a list of maps, as scikit-learn's
-    classifiers do.
+    """The key of each column, if the file returns this output as a list of maps.
+
+    The classifiers of scikit-learn do that.
     """
 
     def __str__(self) -> str:

@@ -31,7 +31,9 @@ TOKEN_INPUTS = {
 TEXT_FIELDS = ("text", "text_pair")
 """The names of a request's texts, as in the pipelines of transformers."""
 MAX_TEXT_CHARS = 100_000
-"""The tokenizer reads all of a text before it truncates it, with about 100 bytes for each
+"""The maximum length of a text.
+
+The tokenizer reads all of a text before it truncates it, and needs about 100 bytes for each
 character.
 """
 MAX_TOKENS = 1 << 16

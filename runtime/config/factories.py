@@ -65,10 +65,10 @@ def _import_file(path: Path) -> ModuleType:
 
 
 def import_from_here(*, last: bool = False) -> None:
-    """Make factories in the current folder importable, as `python -m` does; an installed command
-    does not.
+    """Make the factories in the current folder importable.
 
-    `last`: search this folder after all others, so that no file in it shadows an installed module.
+    `python -m` does that by itself, but an installed command does not. With `last`, the folder is
+    searched after all others, so that no file in it shadows an installed module.
     """
     here = str(Path.cwd())
     if here not in sys.path:
@@ -76,11 +76,10 @@ def import_from_here(*, last: bool = False) -> None:
 
 
 def identify_code(target: str) -> str:
-    """The name by which a release or a job refers to a heuristic, `module:Class`, `FILE.py:Class`
-    or `AGENT.zip`.
+    """The name by which a release or a job refers to a custom policy or strategy.
 
-    A file is identified by its name and content, whatever its folder. Raises InvalidInput if it
-    cannot be read.
+    `target` is `module:Class`, `FILE.py:Class` or `AGENT.zip`. A file is identified by its name and
+    content, whatever its folder. Raises InvalidInput if it cannot be read.
     """
     path = target.rpartition(":")[0] or target
     if not path.endswith((".zip", ".py")):

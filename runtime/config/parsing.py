@@ -60,8 +60,9 @@ class Config(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     """A table of a configuration file. It is immutable, and refuses unknown keys."""
 
     def __post_init__(self) -> None:
-        """Raise InvalidConfig for a number outside the range in its field's type; msgspec itself
-        checks only when it decodes.
+        """Raise InvalidConfig for a number outside the range in its field's type.
+
+        msgspec itself checks ranges only when it decodes.
         """
         for name, limits in _list_ranged_fields(type(self)):
             value = getattr(self, name)
@@ -294,8 +295,9 @@ def _describe_value(message: str, data: Any) -> str:
 
 
 def _describe_allowed(message: str, kind: Any) -> str:
-    """For an error about an unknown or missing key or an invalid value, a hint that lists the
-    allowed keys or values; else empty.
+    """A hint that lists the allowed keys or values for an error message of msgspec.
+
+    It is empty unless the error is about an unknown key, a missing key or an invalid value.
     """
     if not any(
         words in message

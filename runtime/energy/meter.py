@@ -1,5 +1,4 @@
-"""The power of a host, from the energy counters of its processor packages (RAPL) and NVIDIA GPUs
-(NVML).
+"""Measures a host's power with the energy counters of CPUs (RAPL) and NVIDIA GPUs (NVML).
 
 A counter covers a whole package or GPU, with all processes. Virtual machines and most ARM boards
 have no RAPL counters, and since Linux 5.10 only root may read them by default (CVE-2020-8694). GPUs

@@ -57,10 +57,10 @@ def compute_active_joules(power: RadioPower, transmission: Transmission) -> floa
 
 
 def compute_wake_cost(states: RadioStates, idle_s: Any) -> tuple[Any, Any]:
-    """The cost of a transmission `idle_s` after the last one: (seconds of promotion, marginal
-    joules of promotion and tail).
+    """The cost of a transmission that comes `idle_s` after the last one.
 
-    `idle_s` and the results are finite floats or arrays.
+    Returns the seconds of promotion, and the marginal joules of promotion and tail. `idle_s` and
+    the results are finite floats or arrays.
     """
     is_asleep = idle_s > states.tail_s
     promotion_s = is_asleep * states.promotion_s
@@ -83,8 +83,9 @@ class Radio:
         self._free_at_s = IDLE_SINCE_EVER
 
     def measure_idle_s(self, at_s: float) -> float:
-        """Time since the end of the last transmission; 0 during one, and for a radio without
-        promotion and tail.
+        """The time since the end of the last transmission.
+
+        It is 0 during a transmission, and for a radio without promotion and tail.
         """
         if self.has_memory:
             return min(max(0.0, at_s - self._free_at_s), LONGEST_IDLE_S)

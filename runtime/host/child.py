@@ -39,8 +39,9 @@ _PIPES: weakref.WeakSet[IO[bytes]] = weakref.WeakSet()
 
 
 def _close_pipes() -> None:
-    """In a fork of this process, such as a data loader, close the inherited pipes, which would keep
-    the children running.
+    """Close the inherited pipes in a fork of this process, such as a data loader.
+
+    They would otherwise keep the children running.
     """
     for pipe in _PIPES:
         pipe.close()
@@ -72,9 +73,7 @@ def _defer_interrupt() -> Iterator[None]:
 
 
 class Process:
-    """A child process that reports on standard output that it is ready, and that ends when its
-    parent ends.
-    """
+    """A child process that reports its readiness on standard output, and ends with its parent."""
 
     def __init__(
         self,

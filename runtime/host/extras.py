@@ -42,7 +42,10 @@ def is_installed(extra: str) -> bool:
 
 
 def require(*extras: str) -> None:
-    """Raise MissingExtra, with the command that installs them, unless these extras are installed."""
+    """Raise MissingExtra unless these extras are installed.
+
+    The error message has the command that installs them.
+    """
     missing = [extra for extra in extras if not is_installed(extra)]
     if missing:
         raise make_extra_error("this", *missing)
@@ -56,8 +59,9 @@ def make_extra_error(what: str, *extras: str) -> MissingExtra:
 
 
 def make_install_command(*extras: str) -> list[str]:
-    """The command that adds these extras to the running Python; "" stands for the packages that
-    drlctl always needs.
+    """The command that adds these extras to the running Python.
+
+    The extra "" stands for the packages that drlctl always needs.
 
     The command names the extras' packages instead of drlctl, because drlctl is not on PyPI and its
     source may be gone.
@@ -75,8 +79,10 @@ def make_install_command(*extras: str) -> list[str]:
 
 
 def list_requirements(extra: str) -> dict[str, str]:
-    """Package -> its requirement, such as "torch>=2.7", for an extra of the installed drlctl; "" as
-    in `make_install_command`.
+    """Map each package of an extra to its requirement, such as "torch>=2.7".
+
+    The requirements are those of the installed drlctl. The extra "" stands for the packages that
+    drlctl always needs.
     """
     from importlib.metadata import requires  # nodes do not need it to start
 

@@ -50,9 +50,7 @@ def keep_host_awake(wanted: bool | None = None) -> Iterator[bool]:
 
 
 def should_keep_awake(system: Path = SYSTEM) -> bool:
-    """Whether this is a virtual machine without a quota of processor time, which busy processors
-    would use up.
-    """
+    """Whether this is a virtual machine without a CPU quota, which busy CPUs would use up."""
     try:
         flags = (system / "proc/cpuinfo").read_text(encoding="utf-8")
     except OSError:

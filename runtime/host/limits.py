@@ -1,5 +1,6 @@
-"""This host's processor, and the limits of processor time and memory from control groups, as set
-for containers, services and batch jobs.
+"""This host's processor, and the limits that control groups put on CPU time and memory.
+
+Containers, services and batch jobs have such limits.
 
 A process is in one group per kind of limit (version 1) or in one for all (version 2). The limits of
 all parent groups apply too.
@@ -48,8 +49,9 @@ def count_usable_cores() -> int:
 
 
 def describe_processor() -> str:
-    """Name of the board or processor, and the cores that this process may use:
-    `Raspberry Pi 4 Model B, 4 cores`.
+    """The name of the board or processor, and the number of cores that this process may use.
+
+    An example is `Raspberry Pi 4 Model B, 4 cores`.
     """
     text = _read(SYSTEM / "proc/cpuinfo")
     # The board comes last.

@@ -28,14 +28,16 @@ LEVELS = {"info": logging.INFO, "warning": logging.WARNING, "error": logging.ERR
 MAX_WARNINGS = 20
 """Most warnings or errors of one kind in a minute."""
 MAX_NOTES = 1000
-"""Most lines of one kind in a minute below the level WARNING, such as the line for each machine
-that joins.
+"""The maximum number of lines of one kind in a minute, below the level WARNING.
+
+An example of a kind is the line for each machine that joins.
 """
 
 
 def configure() -> None:
-    """Log warnings, errors and changes of state; with DRLCTL_DEBUG=1, everything from level INFO
-    on.
+    """Log warnings, errors and changes of state.
+
+    With DRLCTL_DEBUG=1, everything from the level INFO on is logged.
     """
     verbose = os.environ.get("DRLCTL_DEBUG", "") not in ("", "0")
     handler = logging.StreamHandler()
@@ -61,11 +63,10 @@ def log_state(text: str, details: Mapping[str, str | float], level: str = "info"
 
 
 class LineBudget(logging.Filter):
-    """Limits the lines of each kind in a minute, so that peers can neither fill the disk nor crowd
-    out other kinds.
+    """Limits the number of lines of each kind in a minute.
 
-    A kind is one logging statement in the code, also in a library. For changes of state, it is
-    their text.
+    Peers can thus neither fill the disk nor crowd out other kinds. A kind is one logging statement
+    in the code, even in a library. For changes of state, it is their text.
     """
 
     def __init__(self) -> None:
@@ -130,8 +131,9 @@ class JsonLines(logging.Formatter):
 
 
 def _format_value(value: str | float) -> str:
-    """A value as text: in quotes if it has blanks or line breaks, so that no value can look like
-    another line.
+    """Format a value, in quotes if it has blanks or line breaks.
+
+    The quotes ensure that no value can look like another line.
     """
     text = f"{value:.4g}" if isinstance(value, float) else str(value)
     if text.isprintable() and " " not in text and text:

@@ -8,8 +8,9 @@ from drlctl.runtime.errors import InvalidConfig
 
 
 def require_posix() -> None:
-    """Raise InvalidConfig on a system without the signals of POSIX, by which nodes and the
-    controller are stopped.
+    """Raise InvalidConfig on a system without POSIX signals.
+
+    Nodes and the controller are stopped by such signals.
     """
     if not hasattr(signal, "SIGHUP"):
         raise InvalidConfig(

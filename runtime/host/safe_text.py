@@ -6,8 +6,9 @@ import json
 import re
 
 _CONTROL = re.compile(r"[\x00-\x1f\x7f-\x9f\u2028-\u202e\u2066-\u2069\ud800-\udfff]")
-"""Control characters, line separators, changes of the writing direction, and surrogates, which
-cannot be encoded.
+"""Matches control characters, line separators, changes of the writing direction, and surrogates.
+
+Surrogates cannot be encoded.
 """
 
 

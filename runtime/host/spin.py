@@ -11,15 +11,14 @@ import os
 import sys
 
 TURNS = 1_000_000
-"""Iterations of an empty loop, some hundredths of a second, between two checks that the parent
-process exists.
+"""The iterations of an empty loop between two checks that the parent process exists.
+
+They take some hundredths of a second.
 """
 
 
 def spin(processor: int) -> None:
-    """Run an empty loop on one processor, in the lowest scheduling class, until the parent process
-    ends.
-    """
+    """Keep one processor busy, in the lowest scheduling class, until the parent process ends."""
     parent = os.getppid()
     os.sched_setaffinity(0, {processor})
     os.sched_setscheduler(0, os.SCHED_IDLE, os.sched_param(0))

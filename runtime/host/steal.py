@@ -12,13 +12,9 @@ DISTURBING_STEAL = 0.03
 The value is chosen, not measured.
 """
 LONG_S = 20.0
-"""A disturbed measurement that took at least this long is not repeated, because that would take
-minutes.
-"""
+"""The duration from which a disturbed measurement is not repeated, as that would take minutes."""
 LEAST_S = 0.5
-"""Processor seconds below which no share is computed, because systems count in hundredths of
-seconds.
-"""
+"""The CPU time below which no share is computed, because systems count in hundredths of seconds."""
 STATES = ("user", "nice", "system", "idle", "iowait", "irq", "softirq", "steal")
 
 

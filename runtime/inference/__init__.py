@@ -1,1 +1,1 @@
-"""Inference: model segments on ONNX Runtime, batching, early exits, result caches, frame filters."""
+"""Inference on ONNX Runtime, with batching, early exits, result caches and frame filters."""

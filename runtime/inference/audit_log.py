@@ -22,8 +22,10 @@ Five disagreements in a row reach it if the build measured 95 %, and 15 if it me
 MAX_EXPECTED = 0.95
 """No higher agreement is expected, because the build has only about a hundred examples."""
 WITHDRAWN_S = 3600.0
-"""Afterwards a choice is on probation: it is audited often, and unless audits agree first, one
-disagreement withdraws it again.
+"""How long a lossy choice stays withdrawn.
+
+Afterwards it is on probation. It is audited often, and unless audits agree first, one disagreement
+withdraws it again.
 """
 
 

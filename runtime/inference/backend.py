@@ -44,8 +44,9 @@ log = logging.getLogger(__name__)
 CHECK_LIMIT_S = 3.0
 """The time limit of a request during a check is the model's reference time plus this."""
 LATE_FACTOR, STALL_S = 4.0, 0.25
-"""A response is late after `LATE_FACTOR` times the longest recent duration, plus `STALL_S` for a
-pause of the host.
+"""The time after which a response is late.
+
+That is `LATE_FACTOR` times the longest recent duration, plus `STALL_S` for a pause of the host.
 """
 PROBATION_CHECKS = 300
 """Clean checks that end a quarantine.
@@ -111,8 +112,9 @@ class BackendSession:
 
     @property
     def provider(self) -> str:
-        """The name of the provider that computes now: the backend, or the local session's while the
-        server is not in use.
+        """The name of the provider that currently computes.
+
+        It is the backend, or the local session's provider while the server is not in use.
         """
         if self.fallback:
             return self._local.provider

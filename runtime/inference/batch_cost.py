@@ -65,8 +65,9 @@ def measure_batches(
     max_batch: int | None = None,
     effort: Effort = ON_ACCELERATOR,
 ) -> BatchCost:
-    """Time batches of 1, 2, 4 ... requests: up to `max_batch`, or by default for as long as it
-    pays.
+    """Time batches of 1, 2, 4 ... requests.
+
+    The size grows up to `max_batch`, or by default for as long as that pays.
     """
     time_size_s = partial(_time_size_s, time_batch_s, effort)
     times_s = {1: time_size_s(1)}

@@ -32,8 +32,9 @@ class BatchingConfig(Config, kw_only=True):
     max_hold_s: NotNegative = 0.0
     """Time that an idle worker waits for more requests before it starts a batch."""
     max_stretch_s: NotNegative = 0.0
-    """Additional time that a batch may take, compared with its first request alone, while another
-    tenant's request waits.
+    """The extra time that a batch may take while another tenant's request waits.
+
+    The time is relative to that of the batch's first request alone.
 
     With N tenants a waiting tenant's turn comes at most (N - 1) times this later than without
     batching. A batch that began while nothing else waited runs to its end. With 0, no batch of
@@ -60,12 +61,13 @@ def estimate_batch_s(alone_s: float, fixed_fraction: float, num_rows: int) -> fl
 
 
 def fit_fixed_fraction(seconds: Sequence[float]) -> float:
-    """The share f of `estimate_batch_s` that fits measured durations best. seconds[i] is the
-    duration of a batch of i + 1 rows.
+    """Fit the share f of `estimate_batch_s` to measured durations.
 
-    Least squares in units of the first, which is assumed to be exact: s_n / s_1 - n = f (1 - n).
-    Limited to 0..1.
-    Raises ValueError for fewer than two measurements, or one that is not positive.
+    `seconds[i]` is the duration of a batch of i + 1 rows. The fit is by least squares, in units of
+    the first duration, which is assumed to be exact: s_n / s_1 - n = f (1 - n). The result is
+    limited to 0..1.
+
+    Raises ValueError for fewer than two measurements, or for one that is not positive.
     """
     if len(seconds) < 2 or not min(seconds) > 0:
         raise ValueError(f"expected at least two positive durations, got {list(seconds)}")

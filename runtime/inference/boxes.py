@@ -1,5 +1,6 @@
-"""Reads the objects from a detector's outputs (`find_objects`), and scores them against expected
-ones (`match_objects`).
+"""Reads the objects from a detector's outputs, and scores them against expected ones.
+
+The entry points are `find_objects` and `match_objects`.
 
 An object is a row x1, y1, x2, y2, class, confidence, with corners in pixels of the network's input.
 Outputs do not show their layout, so a model names it. To add a layout, add an entry to `LAYOUTS`. N
@@ -29,8 +30,9 @@ ANCHORS = np.array(
 """YOLOv7's widths and heights at each scale. Source: its cfg/deploy/yolov7.yaml."""
 
 SIZE_INPUT = "orig_target_sizes"
-"""The second input of D-FINE and RT-DETR, int64 [1, 2]: the width and height to which they scale
-their boxes.
+"""The name of the second input of D-FINE and RT-DETR.
+
+It is int64 [1, 2], and holds the width and height to which they scale their boxes.
 """
 UNUSED_ROW = -1.0
 """The confidence with which some detectors fill their list of objects."""
@@ -141,10 +143,9 @@ def match_objects(found: np.ndarray, expected: np.ndarray) -> float:
 
 
 def drop_duplicates(found: np.ndarray, max_overlap: float) -> np.ndarray:
-    """Greedy non-maximum suppression within each class, of objects [N, 6] with the most likely
-    first.
+    """Apply greedy non-maximum suppression within each class.
 
-    Further columns stay.
+    `found` holds the objects, [N, 6], with the most likely first. Any further columns are kept.
     """
     kept = [found[:0]]
     while len(found):

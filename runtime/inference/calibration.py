@@ -32,9 +32,10 @@ REFRESH_AFTER = 25
 PRIOR_WEIGHT = 0.3
 """Pulls the curve towards a risk of one half, so that a few lucky checks prove little."""
 MARGIN_POWER = 0.75
-"""The curve is logistic in this power of the margin, because the full model can disagree even with
-a very confident prediction. For a target of 99 % on the Grocery Store data set, a power of 1
-reached 98.7 to 99.0 %, and this one 99.0 to 99.2 %.
+"""The power of the margin in which the curve is logistic.
+
+The full model can disagree even with a very confident prediction. For a target of 99 % on the
+Grocery Store data set, a power of 1 reached 98.7 to 99.0 %, and this one 99.0 to 99.2 %.
 """
 NEWTON_STEPS = 12
 LOGIT_RANGE = 30.0
@@ -45,8 +46,9 @@ Probabilities of 0 would otherwise give huge ones.
 MIN_MARGIN = 1e-6
 """Keeps the sign of a check for a tie."""
 TOLERANCE = 1e-6
-"""A gate is lower by this share, so that rounding to float32 does not stop the margin that has set
-it.
+"""The share by which a gate is lowered.
+
+Rounding to float32 could otherwise stop the very margin that has set the gate.
 """
 
 FirstStep = tuple[str, int]
@@ -63,8 +65,9 @@ class Gate(NamedTuple):
 
 
 def read_logits(reading: Reading, scores: np.ndarray) -> np.ndarray:
-    """A classifier's scores [..., C] -> its logits within LOGIT_RANGE of the largest, float64
-    [..., C].
+    """Convert a classifier's scores [..., C] to logits, float64 [..., C].
+
+    No logit is more than LOGIT_RANGE below the largest.
     """
     logits = reading.to_logits(scores)
     return np.maximum(logits, logits.max(axis=-1, keepdims=True) - LOGIT_RANGE)
@@ -85,10 +88,13 @@ def compute_checks(logits: np.ndarray, exact_logits: np.ndarray) -> np.ndarray:
 def calibrate(
     checks: Sequence[float] | np.ndarray, target: float, margins: Sequence[float] | None = None
 ) -> Gate:
-    """The most lenient gate with which the share `target` of all responses is expected to agree
-    with the full model.
+    """Find the most lenient gate that is expected to meet a target for agreement.
 
-    `margins`: those of a random sample of the requests. By default, the checks are such a sample.
+    Args:
+        checks: The comparisons with the full model.
+        target: The share of all responses that should agree with the full model.
+        margins: The margins of a random sample of the requests. By default, the checks are such a
+            sample.
     """
     if len(checks) < MIN_CHECKS:
         return Gate()

@@ -1,5 +1,4 @@
-"""Measures how much two computations of the same tensors differ, such as those of a GPU and of the
-CPU.
+"""Measures how much two computations of the same tensors differ, such as a GPU's and the CPU's.
 
 `measure_deviation(found, expected).relative <= TOLERANCE` means that they agree. Each error is
 divided by the magnitude of the expected value plus that of its neighbours. So an error in a small
@@ -25,8 +24,9 @@ SMALLEST_SCALE = 0.1
 These carry the rounding errors of the larger values they came from.
 """
 FEWEST_VALUES = 16
-"""A channel with fewer values than this may be near 0 by chance, so it does not get a smaller
-scale.
+"""The fewest values with which a channel can get a smaller scale.
+
+A channel with fewer values may be near 0 by chance.
 """
 
 Tensors = Sequence[np.ndarray]

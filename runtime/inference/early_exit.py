@@ -1,5 +1,4 @@
-"""Early exits: the confidence of an exit, and thresholds with the lowest cost for an allowed loss
-of accuracy.
+"""The confidence of early exits, and the cheapest thresholds for an allowed loss of accuracy.
 
 A request stops at the first exit whose normalised entropy is below the threshold of the exit, else
 at the last one:
@@ -37,8 +36,10 @@ NEVER = 0.0
 
 
 def compute_normalised_entropy(logits: np.ndarray) -> np.ndarray:
-    """Logits [..., C], C >= 2, finite -> entropy of their softmax divided by ln C, float64 [...] in
-    [0, 1].
+    """The entropy of the softmax of the logits, divided by ln C.
+
+    The logits are finite, with the shape [..., C] and C >= 2. The result is float64 [...] in [0,
+    1].
     """
     shifted = np.asarray(logits, dtype=np.float64)
     shifted = shifted - shifted.max(axis=-1, keepdims=True)
@@ -63,14 +64,20 @@ def calibrate_thresholds(
     exit_costs: Sequence[float],
     max_accuracy_loss: float,
 ) -> tuple[float, ...]:
-    """E - 1 thresholds with the lowest mean cost and an accuracy at most `max_accuracy_loss` below
-    that of the last exit.
+    """Find the E - 1 thresholds with the lowest mean cost for an allowed loss of accuracy.
 
-    Entropies [E, N] in [0, 1] and correct [E, N] (0 or 1) are from a validation split. `exit_costs`
-    [E] is the cost of a request that stops at each exit, in any unit. The accuracy loss is a share,
-    possibly 0, and is not exceeded on these examples. The search is exact for two exits, and for
-    more within MAX_CASES. Else all thresholds but that of the last early exit are quantiles. Equal
-    costs are decided by accuracy. Raises InvalidInput if shapes do not match.
+    The search is exact for two exits, and for more within MAX_CASES. Otherwise, all thresholds but
+    that of the last early exit are quantiles. Accuracy breaks ties in cost.
+
+    Args:
+        entropies: The entropies on a validation split, [E, N] in [0, 1].
+        correct: Whether each prediction on that split is correct, [E, N] of 0 or 1.
+        exit_costs: The cost of a request that stops at each exit, [E] in any unit.
+        max_accuracy_loss: How far the accuracy may be below that of the last exit, as a share that
+            may be 0. It is not exceeded on these examples.
+
+    Raises:
+        InvalidInput: The shapes do not match.
     """
     entropies = np.asarray(entropies, dtype=np.float64)
     correct = np.asarray(correct, dtype=np.int64)
@@ -97,8 +104,9 @@ def _find_best_inner(
     outer: Sequence[float],
     fewest_correct: int,
 ) -> tuple[float, int, tuple[float, ...]] | None:
-    """(total cost, -number correct, thresholds) with the best threshold of the last early exit, for
-    fixed thresholds before it.
+    """Find the best threshold of the last early exit, for fixed thresholds before it.
+
+    Returns (total cost, -number correct, thresholds).
 
     The examples that reach this exit are sorted by entropy. A threshold after the first k of them
     moves these k from the last exit to this one, so cumulative sums give cost and number correct
@@ -131,8 +139,9 @@ def _find_best_inner(
 
 
 def _list_thresholds(ranked: np.ndarray) -> tuple[np.ndarray, np.ndarray]:
-    """Entropies in increasing order -> (number of examples that stop, threshold) for all possible
-    numbers from none to all.
+    """All possible numbers of examples that stop, from none to all, and the threshold of each.
+
+    `ranked` holds the entropies in increasing order.
     """
     if not len(ranked):
         return np.array([0]), np.array([NEVER])
@@ -144,8 +153,9 @@ def _list_thresholds(ranked: np.ndarray) -> tuple[np.ndarray, np.ndarray]:
 
 
 def _list_candidates(entropies: np.ndarray) -> list[np.ndarray]:
-    """Thresholds to try at each outer exit: all different ones, or as many quantiles as MAX_CASES
-    allows.
+    """The thresholds to try at each outer exit.
+
+    These are all distinct thresholds, or as many quantiles as MAX_CASES allows.
     """
     num_outer, num_examples = entropies.shape
     tried = [_list_thresholds(np.sort(row))[1] for row in entropies]
@@ -209,10 +219,10 @@ def run_segment(
     early: Sequence[int],
     tensors: Sequence[np.ndarray],
 ) -> SegmentOutput:
-    """Compute stages [start, stop) and the head of `exit`, if any. Stop at the first of the `early`
-    exits that is confident.
+    """Compute stages [start, stop) and the head of `exit`, if any.
 
-    Raises like `Engine.run`.
+    The computation stops at the first of the `early` exits that is confident. Raises the same
+    errors as `Engine.run`.
     """
     manifest = engine.manifest
     position = start

@@ -79,14 +79,13 @@ if TYPE_CHECKING:
     from drlctl.runtime.artifacts.store import StoredModel
 
 LARGE_FACTOR = 4
-"""After a request with this many times the typical number of values, a session returns its spare
-memory.
-"""
+"""A session frees its spare memory after a request with this many times the typical values."""
 NO_MEMORY = re.compile("Available memory of|Failed to allocate|bad_alloc|out of memory")
 """ONNX Runtime reports a failed allocation only in the text of an error."""
 THREADED_FROM_S = 3e-3
-"""Variants with a shorter reference time always have one thread, because waking others would take
-much of the gain.
+"""The reference time below which a variant always has one thread.
+
+Waking other threads would take much of the gain.
 """
 USUAL_THREADS = 4
 """A session gets more threads only if it has THREADED_FROM_S of work for each.
@@ -136,8 +135,9 @@ class Engine:
         Others are loaded when a request needs them.
         """
         self.compact: Sequence[str] = ()
-        """The variants with one copy of their weights: only single stages have sessions, and these
-        have all threads.
+        """The variants with only one copy of their weights.
+
+        Only their single stages have sessions, and these have all threads.
         """
         self.absent: Sequence[str] = ()
         """The variants that do not fit the memory. Running one raises OutOfMemory."""
@@ -255,8 +255,9 @@ class Engine:
     def run(
         self, variant: str, start: int, stop: int, exit: int | None, tensors: Sequence[np.ndarray]
     ) -> list[np.ndarray]:
-        """Compute stages [start, stop) and the head of `exit`, if any: tensors of cut `start` ->
-        tensors of cut `stop`, or [logits].
+        """Compute stages [start, stop) and the head of `exit`, if any.
+
+        It takes the tensors of cut `start`, and returns those of cut `stop`, or [logits].
 
         At cut 0, a user's network also takes its own inputs. Texts are bytes, as in messages
         (runtime/artifacts/tensor_types.py).
@@ -286,11 +287,11 @@ class Engine:
         exit: int | None,
         rows: Sequence[Sequence[np.ndarray]],
     ) -> list[list[np.ndarray]]:
-        """`run` for several requests as a batch: their tensors of cut `start` -> the tensors of cut
-        `stop` for each, as views.
+        """Like `run`, but for several requests as a batch.
 
-        Segments with a fixed batch size compute them one after another. Raises like `run`, for all
-        requests if one is invalid.
+        It takes each request's tensors of cut `start`, and returns its tensors of cut `stop` as
+        views. Segments with a fixed batch size compute the requests one after another. If one
+        request is invalid, the error of `run` is raised for all.
         """
         return self._get_runner(variant, start, stop, exit).run_batch(rows)
 
@@ -584,9 +585,7 @@ class _Runner:
         return unstack(self._compute(stack(rows)), len(rows))
 
     def _are_typical(self, tensors: Sequence[np.ndarray]) -> bool:
-        """Whether the tensors have exactly the shapes and dtypes that the manifest lists for this
-        cut.
-        """
+        """Whether the tensors have exactly the shapes and dtypes of this cut in the manifest."""
         return [tensor.shape for tensor in tensors] == self._shapes and [
             tensor.dtype for tensor in tensors
         ] == self._dtypes

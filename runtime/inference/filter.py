@@ -38,8 +38,9 @@ class FilterConfig(Config, kw_only=True):
     """Conditions for skipping a frame. By default no frame is skipped."""
 
     threshold: NotNegative = 0.0
-    """A frame is skipped if it differs from the last processed one by less than this many grey
-    levels. 0 skips none.
+    """The difference in grey levels below which a frame is skipped.
+
+    A frame is compared with the last processed one. 0 skips none.
     """
     max_age_s: Positive = 1.0
     """Time after which the next frame is processed in any case."""
@@ -79,8 +80,10 @@ class FilterResult(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class StreamFilter(Generic[A]):
-    """Filters one stream: call `check` for each frame in order, and `record_response` with the
-    predictions of processed frames.
+    """Filters the frames of one stream.
+
+    Call `check` for each frame in order, and `record_response` with the predictions of processed
+    frames.
 
     After the result "unchanged", `prediction` is the prediction for the frame. Times are those of
     any clock.

@@ -1,5 +1,4 @@
-"""Fingerprints of inputs for the cache: an exact digest, and a sketch that similar inputs nearly
-share.
+"""The cache's fingerprints: an exact digest, and a sketch that similar inputs nearly share.
 
 The sketch has one sign bit per random direction. Two inputs whose pooled and centred values have an
 angle a differ in a share a / pi of the bits on average. The brightness and contrast of a whole

@@ -1,9 +1,10 @@
-"""Merges graphs that differ only in the shapes of their inputs and outputs, such as the resolutions
-of a variant.
+"""Merges graphs that differ only in the shapes of their inputs and outputs.
 
-One session can then run them all. ONNX Runtime packs int8 weights for each session, so that is the
-only way to share them. The package onnx would add 40 MB to a device, so the few fields that lead to
-the shapes are declared here. Protobuf keeps all others as they are.
+The resolutions of a variant are such graphs, and one session can then run them all. ONNX Runtime
+packs int8 weights for each session, so that is the only way to share them.
+
+The package onnx would add 40 MB to a device, so the few fields that lead to the shapes are declared
+here. Protobuf keeps all others as they are.
 """
 
 from __future__ import annotations

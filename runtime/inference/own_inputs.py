@@ -1,5 +1,6 @@
-"""Conversion of a request's tensors to the inputs of a user's network: images are normalised, and
-texts decoded.
+"""Converts a request's tensors to the inputs of a user's network.
+
+Images are normalised, and texts are decoded.
 
 A network's "own inputs" are the tensors that it takes as its user gave it, such as normalised
 floats or strings. A request carries a image as uint8 pixels, and a text as bytes. The engine
@@ -83,9 +84,7 @@ class OwnInputs:
         return values[:, self._colours]
 
     def resize(self, pixels: np.ndarray) -> np.ndarray:
-        """Levels [1, C, H, W] of uint8 or float32 -> the same in the network's size, with
-        antialiasing.
-        """
+        """Resize uint8 or float32 levels [1, C, H, W] to the network's size, with antialiasing."""
         _, height, width = self._pixels_shape
         return np.array(
             [

@@ -1,5 +1,4 @@
-"""Checks that tensors are a valid prediction of a model, and reads a classifier's most likely class
-from them.
+"""Checks that tensors are a valid prediction, and reads a classifier's top class from them.
 
 Nodes check the outputs that they compute, receive or cache. The model's manifest describes what is
 valid: the dtypes and shapes for each variant (such as int8) and each exit (a place where the
@@ -22,7 +21,7 @@ from drlctl.runtime.messages.common import OmittedOutputs
 
 
 def list_optional_outputs(manifest: Manifest) -> list[int]:
-    """The indices of the outputs that a request may omit, because no prediction is read from them."""
+    """The indices of the outputs that a request may omit, since no prediction is read from them."""
     needed = () if manifest.prediction_type == TENSORS else manifest.reading.outputs
     return [index for index in range(len(manifest.own_outputs)) if index not in needed]
 

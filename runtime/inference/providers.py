@@ -1,5 +1,4 @@
-"""Names of ONNX Runtime's execution providers in configurations, and the address of an inference
-server.
+"""The settings that name an execution provider of ONNX Runtime, or an inference server.
 
 `cuda` is a provider, and `cuda:1` and `openvino:GPU` also name the device. This module does not
 import ONNX Runtime, because commands check scenarios without it.
@@ -29,8 +28,9 @@ class BackendConfig(msgspec.Struct, frozen=True, kw_only=True):
     token_file: str = ""
     ca_file: str = ""
     quarantine_dir: str = ""
-    """The folder in which a node notes the models that a server has computed wrongly; empty: it
-    forgets them when it ends.
+    """The folder in which a node records the models that a server has computed wrongly.
+
+    If it is empty, the node forgets them when it ends.
     """
 
     def find_url(self, model: str) -> str:

@@ -1,5 +1,4 @@
-"""The quality of a network's prediction: a score in 0..1 against a reference, which depends on the
-kind of prediction.
+"""Scores a prediction against a reference, from 0 to 1, in a way that depends on its kind.
 
     kind        score                                           right from
     class       1 if the most likely class is the same          1
@@ -60,8 +59,10 @@ class Kind(NamedTuple):
         return self.measure_agreement(prediction, reference) == 1
 
     def credit(self, score: float) -> float:
-        """How far a prediction with this score agrees: 1 or 0, but objects count singly, since two
-        detectors rarely agree on all.
+        """How far a prediction with this score counts as agreeing.
+
+        The credit is 1 or 0, except that objects count singly, since two detectors rarely agree on
+        all of them.
         """
         return score if self.score is match_objects else float(score >= self.right_from)
 

@@ -44,8 +44,9 @@ log = logging.getLogger(__name__)
 MIN_RUNS, MIN_TIMING_S = 5, 0.05
 """A provider is timed for at least this number of runs and this time. The fastest run counts."""
 MIN_GAIN = 0.1
-"""Least share of the CPU's time that another provider must save, because it takes more time and
-memory to load.
+"""The share of the CPU's time that another provider must at least save.
+
+Another provider takes more time and memory to load.
 """
 ROUNDED_SHARE, ROUNDED_TOLERANCE = 0.05, 0.5
 """Providers round integers and float16 differently.
@@ -290,10 +291,10 @@ class ProviderSession:
 
 
 def open_session(graph: Graph, provider: str) -> ort.InferenceSession:
-    """Load a graph on one execution provider, with the CPU for unsupported operators, and compare
-    one run with the CPU's.
+    """Load a graph on one execution provider, and compare one run with the CPU's.
 
-    Raises MissingProvider, UnusedProvider, WrongProvider, and the errors of ONNX Runtime.
+    Operators that the provider does not support run on the CPU. Raises MissingProvider,
+    UnusedProvider, WrongProvider, and the errors of ONNX Runtime.
     """
     name, device = split_name(provider)
     kind = PROVIDERS[name]
@@ -411,10 +412,10 @@ def list_accelerators() -> list[tuple[str, str]]:
 
 
 def rank_providers(graph: Graph) -> tuple[str, ...]:
-    """The execution providers of this host that compute a graph faster than the CPU, from the
-    fastest on, and then the CPU.
+    """The execution providers of this host that compute a graph faster than the CPU.
 
-    A provider whose results differ from the CPU's is left out.
+    The fastest comes first, and the CPU itself last. A provider whose results differ from the CPU's
+    is left out.
     """
     if not (found := list_accelerators()):
         return (CPU,)
@@ -505,9 +506,7 @@ def _make_free_options() -> ort.RunOptions:
 
 @cache
 def _load_cuda() -> None:
-    """Load the CUDA libraries that were installed as Python packages, which ONNX Runtime does not
-    find by itself.
-    """
+    """Load the CUDA libraries from Python packages, which ONNX Runtime does not find by itself."""
     with redirect_stdout(sys.stderr):  # standard output has a node's line of JSON
         ort.preload_dlls()
 

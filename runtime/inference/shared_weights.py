@@ -69,8 +69,9 @@ class OptimisedGraph(NamedTuple):
 
 
 def count_shareable(weights: Mapping[str, ort.OrtValue]) -> int:
-    """The bytes of the float32 kernels, if they are most of these weights and enough to share them;
-    else 0.
+    """The bytes of the float32 kernels, if they are worth sharing, and otherwise 0.
+
+    They must be most of these weights, and have at least MIN_BYTES.
     """
     kernels = [
         value

@@ -1,5 +1,6 @@
-"""The speed of this host for one model: measured on random inputs, and then corrected by the times
-of requests.
+"""The speed of this host for one model.
+
+It is measured on random inputs, and then corrected by the times of requests.
 
 A slowdown is a time on this host, divided by its reference time on the host that built the model. A
 measurement gives the slowdown of each variant, and of each of its stages. Requests multiply all of
@@ -49,28 +50,31 @@ LONG_RUN_S = 1.0
 A shorter one is only a warm-up.
 """
 WINDOW_S, FEWEST_RUNS, MOST_KEPT = 4.0, 5, 64
-"""The estimate uses the requests of the last WINDOW_S seconds, but at least FEWEST_RUNS and at most
-MOST_KEPT requests.
+"""The estimate uses the requests of the last WINDOW_S seconds.
+
+It uses at least FEWEST_RUNS and at most MOST_KEPT of them.
 """
 SMALL_CHANGE, SMALL_CHANGE_S = 1.15, 10.0
-"""A speed that differs by this factor is reported after this time, because each change costs
-devices some milliseconds.
+"""A speed that differs by the factor SMALL_CHANGE is reported after SMALL_CHANGE_S.
+
+The report is delayed because each change costs devices some milliseconds.
 """
 LARGE_CHANGE = 1.5
-"""A speed that differs from the reported one by this factor is reported at once, unless only its
-decoding differs.
+"""A speed that differs from the reported one by this factor is reported at once.
+
+That does not apply if only its decoding differs.
 """
 SUDDEN_RUNS, SUDDEN_S = 2, 0.25
-"""Older requests are ignored if the last SUDDEN_RUNS or more, which took SUDDEN_S together, all
-differ from them by LARGE_CHANGE. A single request shows a recovery if it was twice as fast as the
-older ones, and faster by SUDDEN_S.
+"""The evidence that is needed for a sudden change of speed.
+
+Older requests are ignored if the last SUDDEN_RUNS or more, which took SUDDEN_S together, all differ
+from them by LARGE_CHANGE. A single request shows a recovery if it was twice as fast as the older
+ones, and faster by SUDDEN_S.
 """
 
 
 class Timing(NamedTuple):
-    """The duration of some work on this host, and its reference duration on the host that built the
-    model.
-    """
+    """The duration of some work on this host, and on the host that built the model."""
 
     took_s: float
     reference_s: float
@@ -224,8 +228,9 @@ class _Recent:
         return float(took_s / reference_s)
 
     def follow_jump(self, usual: float) -> float:
-        """The time ratio of the last timings if they suddenly differ from `usual`; otherwise
-        `usual`.
+        """The time ratio of the last timings if they suddenly differ from `usual`.
+
+        Otherwise, it returns `usual`.
         """
         ratios = []
         total_s = 0.0

@@ -55,12 +55,15 @@ class TenantConfig(Config, kw_only=True):
     burst_requests: Annotated[float, msgspec.Meta(ge=1, le=LARGEST)] | None = None
     """Burst size in requests. Give it with `rate_requests_per_s`."""
     deadline_s: Positive | None = None
-    """With `admission`: refuse a request that is expected to take longer than this in the node's
-    queue and worker, even if its own deadline is later.
+    """With `admission`, the longest expected time in the node's queue and worker.
+
+    A request that is expected to take longer is refused, even if its own deadline is later.
     """
     max_similarity: Fraction = 1.0
-    """On a device: the tenant's privacy limit, the highest SSIM of an image reconstructed from the
-    data that leave it. 1 is no limit.
+    """The tenant's privacy limit on a device.
+
+    It is the highest SSIM of an image reconstructed from the data that leave the device. 1 is no
+    limit.
     """
     max_waiting: AtLeastOne | None = None
     """Requests of the tenant that may wait.

@@ -14,10 +14,10 @@ LUMA = np.array([0.299, 0.587, 0.114], dtype=np.float32)
 
 
 def convert_to_grey(image: np.ndarray) -> np.ndarray:
-    """Convert an image [..., C, H, W] with 1 or 3 channels, and leading dimensions of 1, to grey:
-    float32 [H, W] with the same scale.
+    """Convert an image to grey, float32 [H, W] with the same scale.
 
-    Raises InvalidTensor for other shapes.
+    The image is [..., C, H, W], with 1 or 3 channels and leading dimensions of 1. Raises
+    InvalidTensor for other shapes.
     """
     shape = image.shape
     if (
@@ -39,8 +39,7 @@ def convert_to_grey(image: np.ndarray) -> np.ndarray:
 
 
 def average_blocks(planes: np.ndarray, num_rows: int, num_columns: int) -> np.ndarray:
-    """Mean of each cell of a grid over the last two dimensions: [..., H, W] -> float32
-    [..., rows, columns].
+    """Average [..., H, W] over each cell of a grid, giving float32 [..., rows, columns].
 
     The grid has at most one cell per pixel. The side lengths of cells differ by at most one pixel.
     """

@@ -70,8 +70,9 @@ class Holder(msgspec.Struct, frozen=True, kw_only=True):
 
 
 _in_memory: dict[str, tuple[Holder, ...]] = {}
-"""Folder of a keyring -> the keys that this process uses in place of its `allowed.json`
-(`hold_allowed`).
+"""For a keyring's folder, the keys that this process uses in place of its `allowed.json`.
+
+`hold_allowed` sets them.
 """
 
 
@@ -98,8 +99,9 @@ class Keyring:
         self._self = Holder(name="this key", key=self.own.public, roles=ROLES, is_self=True)
         self._by_curve_key: dict[bytes, Holder] = {}
         self._state: object = None
-        """The source of `_by_curve_key` at the last reading: the tuple in `_in_memory`, or the
-        state of `allowed.json`.
+        """The source of `_by_curve_key` at the last reading.
+
+        It is the tuple in `_in_memory`, or the state of `allowed.json`.
         """
         self._check_at_s = 0.0
         self._reading = threading.Lock()
@@ -129,8 +131,9 @@ class Keyring:
         )
 
     def read_signers(self) -> frozenset[str]:
-        """Public keys whose signatures on releases are trusted: the own one, and that of the
-        controller's host.
+        """The public keys whose signatures on releases are trusted.
+
+        These are the keyring's own key, and that of the controller's host.
         """
         return frozenset(
             {

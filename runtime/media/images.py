@@ -48,12 +48,14 @@ MAX_SIDE = 65_535
 Pillow needs memory for each row, however short it is.
 """
 PIXEL_BYTES, COPIED_PIXEL_BYTES = 8, 16
-"""Peak memory for decoding a pixel and converting its colours, and the same for WebP and AVIF,
-whose decoders keep further copies.
+"""The peak memory for decoding a pixel and converting its colours.
+
+The second value is for WebP and AVIF, whose decoders keep further copies.
 """
 BOMB_BYTES, BOMB_RATIO = 256 << 20, 1000
-"""A file is a decompression bomb if decoding it needs more than this memory, and also more than
-this multiple of its size.
+"""The limits beyond which a file is a decompression bomb.
+
+Decoding a bomb needs more memory than BOMB_BYTES, and also more than BOMB_RATIO times its size.
 """
 MAX_HEADER_READS = 20_000
 JPEG_OR_PNG = (b"\xff\xd8", b"\x89P")
@@ -71,9 +73,7 @@ MAX_BYTES = 2**31
 It also protects against files whose header has a wrong size.
 """
 REDUCING_GAP = 2
-"""`draft` decodes a JPEG file at a lower resolution if that is still at least this multiple of the
-size to which it is resized.
-"""
+"""The lowest resolution at which `draft` decodes a JPEG file, as a multiple of the target size."""
 
 _ROUNDING_ERROR = 1e-6
 """Added before a length is rounded down, so that 223.99999999 counts as 224."""
@@ -101,8 +101,9 @@ def load_formats() -> None:
 
 
 def is_image(shape: tuple[int, ...], dtype: str) -> bool:
-    """Whether tensors of this shape and dtype are images for a network: uint8 [1, C, H, W] with 1
-    or 3 channels.
+    """Whether tensors of this shape and dtype are images for a network.
+
+    Those are uint8 [1, C, H, W] with 1 or 3 channels.
     """
     return (
         dtype == "uint8"
@@ -152,27 +153,31 @@ A correct one is below 1, and one meant for 0..255 is mostly above 50.
 
 
 class ImageSpec(msgspec.Struct, frozen=True, kw_only=True):
-    """The preprocessing of images for a network: how they get the size of its input, and which
-    values it expects.
-    """
+    """How images are preprocessed to get the size and the values that a network expects."""
 
     fit: Literal["crop", "stretch", "letterbox", "pad"] = "crop"
-    """crop: cover the input, and keep the centre. stretch: change the proportions. letterbox: keep
-    the proportions, and pad on both sides. pad: the same, but on the right or below.
+    """How an image gets the size of the input.
+
+    `crop` covers the input, and keeps the centre. `stretch` changes the proportions. `letterbox`
+    keeps the proportions, and pads on both sides. `pad` does the same, but pads on the right or
+    below.
     """
     resize: Annotated[int, msgspec.Meta(ge=0, le=MAX_SIDE)] = 0
     """Length of the shorter side before a crop. 0, or too short: the least that covers the input.
     """
     rounding: Literal["even", "down"] = "even"
-    """How a crop's offset is rounded if the excess is odd: to the even number as in torchvision and
-    timm, or down as in transformers.
+    """How a crop's offset is rounded if the excess is odd.
+
+    torchvision and timm round to the even number, and transformers rounds down.
     """
     padding: Annotated[int, msgspec.Meta(ge=0, le=255)] = 114
     """Grey level of the padding. Source: the letterbox of Ultralytics and of YOLOX."""
     interpolation: Literal["nearest", "bilinear", "bicubic", "lanczos", "opencv", "draft"] = (
         "bilinear"
     )
-    """Pillow's filters, which average when they shrink, or OpenCV's default, which is bilinear
+    """The filter for resizing.
+
+    Pillow's filters average when they shrink. `opencv` is OpenCV's default, which is bilinear
     between the four nearest pixels. `draft` is bilinear, but decodes large JPEG files at a lower
     resolution. That is faster, and changes the values a little.
     """
@@ -203,7 +208,7 @@ class ImageSpec(msgspec.Struct, frozen=True, kw_only=True):
         ]
 
     def check_normalisation(self, channels: int) -> None:
-        """Raise InvalidConfig unless mean and std fit the scale, and images with so many channels."""
+        """Raise InvalidConfig unless mean and std fit the scale and the number of channels."""
         white = 255 * self.scale
         for number in map(abs, self.mean + self.std):
             # The number seems meant for 0..255 with values of 0..1, or the other way round.
@@ -221,8 +226,9 @@ class ImageSpec(msgspec.Struct, frozen=True, kw_only=True):
             )
 
     def compute_affine(self) -> tuple[np.ndarray, np.ndarray]:
-        """Gain and offset that turn levels into the network's values, each float32
-        [1, C or 1, 1, 1].
+        """The gain and offset that turn levels into the network's values.
+
+        Each is float32 [1, C or 1, 1, 1].
         """
         mean, std = (np.reshape(numbers, (1, -1, 1, 1)) for numbers in (self.mean, self.std))
         return (self.scale / std).astype(np.float32), (-mean / std).astype(np.float32)
@@ -285,8 +291,9 @@ class Frame(NamedTuple):
     def to_image(
         self, corners: np.ndarray, width: int, height: int, *, clip: bool = True
     ) -> np.ndarray:
-        """Convert box corners x1, y1, x2, y2, [N, 4], from the frame's coordinates to those of an
-        image of this size.
+        """Convert box corners from the frame's coordinates to those of an image of this size.
+
+        The corners are [N, 4], in the order x1, y1, x2, y2.
         """
         placed = self.place(width, height)
         sides = np.array([width, height] * 2)
@@ -350,9 +357,7 @@ class Frame(NamedTuple):
         )
 
     def reduce(self, image: Image.Image) -> None:
-        """Let Pillow decode a JPEG file at 1/2, 1/4 or 1/8 of its resolution where the frame needs
-        no more.
-        """
+        """Let Pillow decode a JPEG file at 1/2, 1/4 or 1/8 of its resolution, if that is enough."""
         if (needed := self.compute_needed_share(*image.size)) < 1:
             image.draft(None, (math.ceil(image.width * needed), math.ceil(image.height * needed)))
 
@@ -360,8 +365,9 @@ class Frame(NamedTuple):
 def _resize_like_opencv(
     values: np.ndarray, size: tuple[int, int], box: tuple[float, float, float, float]
 ) -> Image.Image:
-    """Resize a part of an image by bilinear interpolation between the four nearest pixels, as
-    cv2.INTER_LINEAR does.
+    """Resize a part of an image as cv2.INTER_LINEAR does.
+
+    That is bilinear interpolation between the four nearest pixels.
 
     Source of the integer arithmetic, with weights of 11 bits: `VResizeLinear` in OpenCV's
     resize.cpp. With floats, about one value in eight would differ from OpenCV's.
@@ -400,7 +406,9 @@ def _resize_like_opencv(
 def _find_neighbours(
     length: int, count: int, start: float, stop: float
 ) -> list[tuple[np.ndarray, np.ndarray]]:
-    """Indices and weights of the pixels before each of `count` new ones, and of those after them
+    """The indices and weights of the old pixels on each side of `count` new ones.
+
+    The first pair is for the pixels before the new ones. A second pair is for those after them,
     unless they have no weight.
     """
     centres = np.clip(
@@ -645,8 +653,9 @@ def _as_shown(image: Image.Image, kind: str | None) -> Image.Image:
 
 
 def _paste_on_white(image: Image.Image) -> Image.Image:
-    """An image with transparent parts in front of a white background, with few copies, because it
-    may have 256 MB.
+    """Put an image with transparent parts on a white background.
+
+    This makes few copies, because the image may have 256 MB.
     """
     front = image if image.mode == "RGBA" else image.convert("RGBA")
     white = Image.new("RGB", image.size, "white")

@@ -1,5 +1,6 @@
-"""Fast decoding of plain JPEG files: in colour and without metadata, as cameras' streams and OpenCV
-write them.
+"""Fast decoding of plain JPEG files, which are in colour and have no metadata.
+
+Camera streams and OpenCV write such files.
 
 Pillow parses a header in Python, which takes 0.25 ms after a network has emptied the caches. A
 request needs the header twice, so these files go straight to Pillow's decoder. Source of the

@@ -38,12 +38,15 @@ SUFFIXES = frozenset({
 SILENCE_S = 10.0
 """Time without data after which a live source counts as lost."""
 FIRST_PAUSE_S, LONGEST_PAUSE_S = 0.25, 5.0
-"""The pause between attempts to reopen a lost source starts at the first value, and doubles up to
-the second.
+"""The first and the longest pause between attempts to reopen a lost source.
+
+The pause doubles with each attempt.
 """
 TRIAL_S, RECORDED_S, TRIAL_BYTES = 1.0, 20.0, 64 << 20
-"""An HTTP body without a length is a recording if, within TRIAL_S, it ends or delivers more than
-RECORDED_S of video or TRIAL_BYTES.
+"""The test that tells a recording from a live stream, for an HTTP body without a length.
+
+The body is a recording if, within TRIAL_S, it ends or delivers more than RECORDED_S of video or
+TRIAL_BYTES.
 """
 
 _FILE_FORMATS = "asf,avi,dhav,dv,flv,h264,hevc,matroska,mjpeg,mov,mpeg,mpegts,ogg"
@@ -72,8 +75,9 @@ class VideoFrame(NamedTuple):
 
 
 def is_video(source: str) -> bool:
-    """Whether the source is an address, a camera of Linux such as /dev/video0, or a file with the
-    suffix of a video.
+    """Whether the source is an address, a Linux camera such as /dev/video0, or a video file.
+
+    A video file is recognised by its suffix.
     """
     return _is_stream(source) or _is_camera(source) or Path(source).suffix.lower() in SUFFIXES
 

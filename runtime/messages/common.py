@@ -54,8 +54,10 @@ Reason = Literal[
 """`policy`, or why a rule decided in its place. drlctl/controller/metrics.py has the meanings."""
 
 Reused = Literal["no", "cache-exact", "cache-similar", "filter-unchanged"]
-"""Why a request needed no computation: the result cache had an equal or a similar input, or the
-frame filter found the frame unchanged. `no`: the response was computed.
+"""Why a request needed no computation.
+
+Either the result cache had an equal or a similar input, or the frame filter found the frame
+unchanged. `no` means that the response was computed.
 """
 
 MAX_NAME_CHARS = 128
@@ -112,8 +114,10 @@ class LossLevel(IntEnum):
 
 @dataclass_transform(frozen_default=True)
 class Tagged(msgspec.Struct, frozen=True, tag=True):
-    """The base of all messages: immutable, and encoded with the name of its class, by which the
-    receiver tells them apart.
+    """The base class of all messages.
+
+    A message is immutable. It is encoded with the name of its class, by which the receiver tells
+    messages apart.
     """
 
 

@@ -1,5 +1,6 @@
-"""Settings of training jobs for slow clients (stragglers) and for over-the-air aggregation, and the
-checks of both.
+"""Settings and checks of training jobs for stragglers and for over-the-air aggregation.
+
+A straggler is a slow client.
 """
 
 from __future__ import annotations
@@ -52,8 +53,9 @@ class StragglerSpec(Config, kw_only=True):
 
 
 class AirSpec(Config, kw_only=True):
-    """Over-the-air aggregation, MODELLED: clients send at the same time, and the server gets only
-    the noisy sum of their updates.
+    """Over-the-air aggregation, which is MODELLED.
+
+    Clients send at the same time, and the server gets only the noisy sum of their updates.
     """
 
     snr_db: Finite = 20.0
@@ -63,8 +65,9 @@ class AirSpec(Config, kw_only=True):
 
 
 class AirCost(msgspec.Struct, frozen=True, kw_only=True):
-    """The MODELLED upload of one round over the air, and of ordinary uploads one after another on
-    the same band.
+    """The MODELLED upload of one round over the air.
+
+    It is compared with ordinary uploads, one after another on the same band.
     """
 
     upload_s: NotNegative

@@ -50,23 +50,26 @@ class Ping(Tagged, kw_only=True, omit_defaults=True):
 
 
 class Pong(Tagged, kw_only=True):
-    """The reply to Ping: telemetry of the node and of the nodes and links above it, nearest first."""
+    """The reply to Ping, with telemetry of the node and of its upstream nodes and links.
+
+    The nearest comes first.
+    """
 
     sequence: int
     nodes: tuple[NodeTelemetry, ...]
     links: tuple[LinkView, ...] = ()
     others_load: NotNegative = 0.0
-    """Seconds of work per second that others than the receiver have offered to the node since the
-    receiver's last heartbeat.
+    """The seconds of work per second that nodes other than the receiver have offered.
+
+    It covers the time since the receiver's last heartbeat.
     """
     others_shares: tuple[Fraction, ...] = ()
-    """For each of `nodes`, the share of its recent requests that other nodes have sent it
-    (runtime/core/peers/contention.py).
+    """For each of `nodes`, the share of its recent requests that other nodes have sent it.
+
+    See runtime/core/peers/contention.py.
     """
     num_others: Count = 0
-    """Number of nodes below the sender, other than the receiver, that have recently sent a
-    heartbeat.
-    """
+    """The number of downstream nodes, other than the receiver, with a recent heartbeat."""
     receipt: Receipt | None = None
 
 
@@ -94,8 +97,9 @@ class StartEpisode(Tagged, kw_only=True, omit_defaults=True):
     The message skips emulated delays, so that all nodes have the same time zero.
     """
     decides: bool = False
-    """In place of the device's policy, the client receives each Observation, and answers with
-    Decided on the same connection.
+    """Whether the client decides in place of the device's policy.
+
+    It then receives each Observation, and replies with Decided on the same connection.
     """
     is_guest: bool = False
     """The nodes keep the caches that clients share, even if no other client is present."""
@@ -104,12 +108,10 @@ class StartEpisode(Tagged, kw_only=True, omit_defaults=True):
 
 
 class ResumeEpisode(Tagged, kw_only=True, omit_defaults=True):
-    """A client's episode goes on after a pause, so its emulated links go back to that time of their
-    traces.
+    """Resumes a client's episode after a pause.
 
-    It has no reply.
-
-    It takes the way of StartEpisode. The client sends it when it has no unfinished requests.
+    Its emulated links go back to that time of their traces. The client sends it when it has no
+    unfinished requests. It takes the same path as StartEpisode, and has no reply.
     """
 
     seed: int
@@ -187,8 +189,9 @@ class StatusReport(Tagged, kw_only=True):
     processor: str = ""
     """Its processor, and the cores that the node may use."""
     providers: dict[str, tuple[str, ...]] = {}
-    """`model/variant` -> ONNX Runtime's execution providers that compute its loaded segments, such
-    as `cuda` and `cpu`.
+    """For each `model/variant`, the execution providers that compute its loaded segments.
+
+    These are ONNX Runtime's providers, such as `cuda` and `cpu`.
     """
     stopping: bool = False
     """Whether the node only finishes the requests that it has accepted."""
@@ -227,8 +230,9 @@ class ControllerReport(Tagged, kw_only=True):
     pid: int
     stopping: bool
     decisions: dict[str, int] = {}
-    """`by/reason` -> number of decisions that devices have reported, as in the metric
-    `drlctl_decisions_total`.
+    """For each `by/reason`, the number of decisions that devices have reported.
+
+    The metric `drlctl_decisions_total` counts them in the same way.
     """
     problems: tuple[Problem, ...] = ()
     """The site's problems, limited to the first few of each kind."""
@@ -238,13 +242,9 @@ class ControllerReport(Tagged, kw_only=True):
     """Address of the dashboard; empty for none."""
     software: Software = ""
     device_software: dict[str, Software] = {}
-    """Device name -> its drlctl version, for the first few devices whose version differs from the
-    controller's.
-    """
+    """The drlctl versions that differ from the controller's, for the first few devices by name."""
     device_gaps: dict[str, str] = {}
-    """Device name -> `NodeTelemetry.list_gaps` as one text, for the first few devices that have
-    any.
-    """
+    """`NodeTelemetry.list_gaps` as one text, by name for the first few devices that have gaps."""
     num_with_gaps: Count = 0
     rollout: RolloutView = RolloutView()
     num_devices: Count = 0

@@ -29,9 +29,7 @@ class OfferQuery(Tagged, kw_only=True):
 
     request_id: int
     used_by: Name | None = None
-    """Name of the device that asks, if it sends its requests to this edge or still waits for
-    responses.
-    """
+    """The name of the querying device, if it sends requests to this edge or awaits responses."""
     is_idle: bool = False
     """Whether its next question may take IDLE_PERIOD_S."""
 

@@ -1,5 +1,6 @@
-"""Feedback on decisions: a device's report of ended requests, and the drift between predicted and
-measured times.
+"""Feedback on decisions: reports of ended requests, and the drift of measured times.
+
+The drift is relative to the times that the policy has predicted.
 
 A device decides and serves its requests itself. Afterwards it sends a `DeviceReport` to the site's
 controller, which watches the devices and gives them their models and policies. A report has an
@@ -44,16 +45,19 @@ Amount = Annotated[float, msgspec.Meta(ge=0.0, le=MAX_AMOUNT)]
 """Seconds or joules. The limit keeps sums finite."""
 
 Part = Literal["device", "uplink", "edge", "wan", "cloud", "latency", "load"]
-"""The tiers and links in the order of a request's path, the whole path, and the time between two
-requests.
+"""A part of a request's path, for which a time is measured.
+
+These are the tiers and links in the order of the path, the whole path (`latency`), and the time
+between two requests (`load`).
 """
 PARTS: tuple[Part, ...] = get_args(Part)
 PATH = PARTS[:5]
 
 
 class Ended(msgspec.Struct, frozen=True, kw_only=True, array_like=True):
-    """An Outcome in short form, without the response, because it may share a slow link with the
-    requests.
+    """A short form of an Outcome.
+
+    It omits the response, because it may share a slow link with the requests.
     """
 
     request_id: int
@@ -104,14 +108,16 @@ class DecisionOrigin(msgspec.Struct, frozen=True, kw_only=True, array_like=True)
     age_s: Amount = 0.0
     """Time from the observation to the report."""
     is_unfit: bool = False
-    """Whether the release in use took the request in the candidate's turn, because its input does
-    not fit the candidate.
+    """Whether the release in use served the request in the candidate's turn.
+
+    That happens if the input does not fit the candidate.
     """
 
 
 class Drift(msgspec.Struct, frozen=True, kw_only=True):
-    """The time that a part takes now, and the time that the policy expects of it
-    (drlctl/policy/drift.py).
+    """The time that a part currently takes, and the time that the policy expects of it.
+
+    See drlctl/policy/drift.py.
     """
 
     part: Part
@@ -127,7 +133,7 @@ class Drift(msgspec.Struct, frozen=True, kw_only=True):
 
     @property
     def severity(self) -> tuple[bool, float]:
-        """A key for sorting: whether it is beyond the limit, and the factor between the two times."""
+        """A sort key: whether it is beyond the limit, and the factor between the two times."""
         return self.is_beyond_limit, max(self.ratio, 1 / self.ratio)
 
     def describe(self) -> str:
@@ -145,10 +151,9 @@ class Drift(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class DeviceReport(Tagged, kw_only=True):
-    """Device to its controller: the requests that have ended since the last report, and the present
-    state.
+    """A device's report to its controller, which replies with a Rollout.
 
-    The response is a Rollout.
+    It has the requests that have ended since the last report, and the present state.
     """
 
     name: Name

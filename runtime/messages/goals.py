@@ -42,8 +42,9 @@ class Goals(Config, kw_only=True):
     `--on-time` sets it.
     """
     traffic_bytes: Positive | None = None
-    """Bytes that a device may exchange with its servers and its controller in a period, with
-    heartbeats, reports and packet headers.
+    """The bytes that a device may exchange with its servers and its controller in a period.
+
+    They include heartbeats, reports and packet headers.
     """
     energy_joules: Positive | None = None
     """Modelled energy that a device may spend on requests in a period, above its idle power.
@@ -111,8 +112,9 @@ class GoalView(msgspec.Struct, frozen=True, array_like=True):
     value: NotNegative
     """The value reached in the last period."""
     price: NotNegative = 0.0
-    """The goal's price in deadline misses: the extra weight of a miss, or the cost of a byte or a
-    joule.
+    """The goal's price, in deadline misses.
+
+    It is the extra weight of a miss, or the cost of a byte or a joule.
     """
     note: Annotated[str, msgspec.Meta(max_length=MAX_NOTE_CHARS)] = ""
     audits: Annotated[tuple[AuditView, ...], msgspec.Meta(max_length=MAX_AUDIT_VIEWS)] = ()

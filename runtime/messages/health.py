@@ -1,5 +1,6 @@
-"""The problems of a site, and the condition that each node reports. drlctl/monitoring/health.py has
-the rules.
+"""The problems of a site, and the condition that each node reports.
+
+drlctl/monitoring/health.py has the rules.
 """
 
 from __future__ import annotations
@@ -49,8 +50,9 @@ class Problem(msgspec.Struct, frozen=True):
 
     @property
     def topic(self) -> str:
-        """A key that stays the same while the problem's figures change: its kind, or a goal with
-        its state.
+        """A key that stays the same while the problem's figures change.
+
+        It is the problem's kind, or a goal with its state.
         """
         if self.kind == "goal":
             # The text begins like "SLO violated on ...".
@@ -66,6 +68,7 @@ class Condition(msgspec.Struct, frozen=True, array_like=True):
     membership: Count = 0
     """The number of the membership that it has applied; 0 outside a site."""
     faults: dict[ProblemKind, Error] = {}
-    """Kind of problem -> its description, as the rest of a sentence that begins with the node's
-    name.
+    """The description of each kind of problem.
+
+    It is the rest of a sentence that begins with the node's name.
     """

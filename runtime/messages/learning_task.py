@@ -23,8 +23,9 @@ class NetworkSpec(Config, kw_only=True):
 
 
 class ModelFacts(Config, kw_only=True):
-    """What nodes need to train a model that only the trainer's host has. runtime/training/model.py
-    fills it in.
+    """What nodes need to know to train a model that only the trainer's host has.
+
+    runtime/training/model.py fills it in.
     """
 
     version: Version
@@ -51,16 +52,16 @@ class ModelFacts(Config, kw_only=True):
     num_trained: Count = 0
     """Number of values that have gradients."""
     num_parameters: Count = 0
-    """Number of trained values and running statistics, which every round sends
-    (runtime/training/common/flat.py).
+    """The number of trained values and running statistics, which every round sends.
+
+    See runtime/training/common/flat.py.
     """
     num_frozen: Count = 0
     """Number of frozen values, which a client gets only once."""
     probe: tuple[float, ...] = ()
-    """What the network answers with made-up weights, by which a node checks its code
-    (runtime/training/common/probe.py).
+    """The network's output with made-up weights, by which a node checks its code.
 
-    Empty: unknown.
+    It is empty if unknown. See runtime/training/common/probe.py.
     """
     new_classes: list[Count] = []
     """Numbers of the job's classes that the model lacks."""
@@ -78,12 +79,15 @@ class DataSpec(Config, kw_only=True):
     (runtime/training/access.py).
     """
     partition: Literal["iid", "dirichlet", "own"] = "dirichlet"
-    """Partition among clients: IID, or skewed by label (Dirichlet). `own`: nothing is divided,
-    because each client has other data under the name `source`. `drlctl fit` sets that on a site.
+    """How the data are partitioned among the clients: IID, or skewed by label (Dirichlet).
+
+    With `own`, nothing is divided, because each client has different data under the name `source`.
+    `drlctl fit` sets that on a site.
     """
     held_back: Annotated[float, msgspec.Meta(gt=0, lt=1)] = 0.2
-    """Held-out share of the examples, on which accuracy is measured, unless the data have a
-    validation or test split.
+    """The share of the examples that is held out to measure accuracy.
+
+    It does not apply if the data have a validation or test split.
     """
     alpha: Positive = 0.5
     """Concentration of the Dirichlet distribution.

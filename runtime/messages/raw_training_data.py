@@ -1,6 +1,4 @@
-"""Calls of split training and of centralised training, in which activations or examples leave the
-clients.
-"""
+"""Calls of split and centralised training, in which activations or examples leave the clients."""
 
 from __future__ import annotations
 
@@ -18,8 +16,9 @@ Leg = Literal[
 
 
 class SplitStep(Tagged, kw_only=True, omit_defaults=True):
-    """One message of one training step between device and server. float32 tensors follow, none with
-    `restart`.
+    """One message of a training step between device and server.
+
+    It is followed by float32 tensors, except with `restart`.
 
     `part`: the weights of the device's stages [P]. `activations`: the tensors of the cut, [N, ...]
     each, then labels int64 [N] unless they stay on the device. Gradients have the order of the

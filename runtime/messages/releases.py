@@ -1,5 +1,6 @@
-"""Messages with which a controller gives releases to its nodes: versions of models, and the
-policies with which devices decide.
+"""Messages with which a controller gives releases to its nodes.
+
+A release has versions of models, and the policies with which devices decide.
 
 node                               controller
   DeviceReport, NodeReport ──►
@@ -111,8 +112,9 @@ class RolloutView(msgspec.Struct, frozen=True, kw_only=True):
 
     @property
     def behind(self) -> list[NodeReport]:
-        """The nodes that do not use the present release, and the devices that still take requests
-        for an earlier one.
+        """The nodes that do not use the present release.
+
+        They include the devices that still take requests for an earlier one.
         """
         return [node for node in self.nodes if is_behind(node, self.present, self.candidate)]
 

@@ -1,6 +1,4 @@
-"""Messages about routes for the status and the dashboard: the report of one device, and the map of
-all devices.
-"""
+"""One device's report of its routes, and the map of all devices, for status and dashboard."""
 
 from __future__ import annotations
 
@@ -41,9 +39,7 @@ class MappedEdge(msgspec.Struct, frozen=True, kw_only=True):
     """An edge as all devices see it."""
 
     seen: RouteReport
-    """The best state, the median figures of the devices that see this state, and the requests of
-    all.
-    """
+    """The best state, the median figures of the devices in that state, and the requests of all."""
     speed: NotNegative
     """The speed of one core, relative to the fastest edge; 0 if it is unknown."""
     num_devices: Count

@@ -34,8 +34,9 @@ class Masking(Tagged, kw_only=True):
     threshold: int
     """Fewest clients that can unmask a sum, and fewest updates in a sum that is unmasked."""
     weight: float
-    """Weight of the client's update in the sum, in (0, 1]: its examples divided by those of the
-    largest client.
+    """The weight of the client's update in the sum, in (0, 1].
+
+    It is the client's number of examples, divided by that of the largest client.
     """
 
     def __post_init__(self) -> None:
@@ -77,9 +78,7 @@ class KeyBook(Tagged, kw_only=True):
 
 
 class KeyShares(Tagged, kw_only=True):
-    """Client to server: shares of its secrets for the other clients, each encrypted for its
-    receiver.
-    """
+    """Client to server: shares of its secrets, each encrypted for the client that receives it."""
 
     sealed: dict[int, bytes]
 
@@ -92,10 +91,10 @@ class Survivors(Tagged, kw_only=True):
 
 
 class Revealed(Tagged, kw_only=True):
-    """Client to server: one share for each other client: of its own seed if its update arrived,
-    else of its mask key.
+    """Client to server: one share for each other client.
 
-    Never both.
+    It is a share of that client's own seed if its update arrived, and otherwise of its mask key. A
+    client never reveals both.
     """
 
     mask_keys: dict[int, bytes]

@@ -28,8 +28,9 @@ from drlctl.runtime.messages.common import (
 
 MAX_MEASURED_VARIANTS = 16
 NO_CONTENTION = NO_PRICES = (0.0, 0.0, 0.0)
-"""The defaults of `Observation.contention` (edge, wan, cloud) and of `Observation.prices` (miss,
-byte, joule).
+"""The defaults of `Observation.contention` and `Observation.prices`.
+
+Their orders are (edge, wan, cloud) and (miss, byte, joule).
 """
 MAX_PRICE = 1e6
 Price = Annotated[float, msgspec.Meta(ge=0.0, le=MAX_PRICE)]
@@ -71,8 +72,9 @@ class Speed(msgspec.Struct, frozen=True, array_like=True):
     They are whole numbers, so that heartbeats stay small.
     """
     parts_factor: Slowdown = 1.0
-    """Extra slowdown of partial segments of the full model, because a backend computes only the
-    whole model.
+    """The extra slowdown of partial segments of the full model.
+
+    It arises because a backend computes only the whole model.
     """
     max_batch: AtLeastOne = 1
     """The largest batch that is worth forming (runtime/inference/batch_cost.py)."""
@@ -156,8 +158,9 @@ class NodeTelemetry(msgspec.Struct, frozen=True, kw_only=True):
     memory_bytes: int = 0
     """Peak resident set size of the process."""
     age_s: NotNegative = 0.0
-    """Age of this report when it was sent: 0 from the node itself, more from a node that passes it
-    on.
+    """The age of this report when it was sent.
+
+    It is 0 from the node itself, and more from a node that passes it on.
     """
     num_overruns: int = 0
     """Emulated computations for which the host took longer than the emulated tier would have."""
@@ -173,18 +176,21 @@ class NodeTelemetry(msgspec.Struct, frozen=True, kw_only=True):
     cores: AtLeastOne = 1
     """Requests that it computes at the same time."""
     speeds: dict[Version, Speed] = {}
-    """Version of a model -> the node's speed, once it is measured
-    (runtime/node/workers/speed_meter.py).
+    """The node's speed for each version of a model, once it is measured.
+
+    See runtime/node/workers/speed_meter.py.
     """
     other_versions: tuple[Version, ...] = ()
     """Model versions that the node holds during a rollout, in addition to `versions`."""
     mean_jobs: NotNegative = 0.0
-    """Recent mean number of jobs of the downstream nodes that waited or ran there
-    (runtime/core/peers/contention.py).
+    """The recent mean number of the downstream nodes' jobs that waited or ran there.
+
+    See runtime/core/peers/contention.py.
     """
     time_factor: Slowdown = 1.0
-    """Emulation: the node's computations take this many times as long as on its tier's usual
-    machine, which `speeds` describes.
+    """The emulated slowdown of the node, relative to the usual machine of its tier.
+
+    `speeds` describes that usual machine.
     """
     batch_gain: Slowdown = 1.0
     """Factor by which full batches raise its throughput."""
@@ -215,16 +221,14 @@ class NodeTelemetry(msgspec.Struct, frozen=True, kw_only=True):
         return None
 
     def compute_time_factor(self, other: NodeTelemetry, version: str) -> float:
-        """How many times as long its computations take as on the usual machine that `other`
-        reports.
-        """
+        """The slowdown of this node, relative to the usual machine that `other` reports."""
         own, usual = self.get_slowdown(version), other.get_slowdown(version)
         if own and usual:
             return self.time_factor * own / usual
         return self.time_factor
 
     def list_gaps(self) -> list[str]:
-        """For each model that does not fit the node's memory completely, what the node has of it."""
+        """Describe what the node can run of each model that does not fit its memory completely."""
         gaps = []
         for model, version in self.versions.items():
             speed = self.speeds.get(version)
@@ -244,8 +248,9 @@ class NodeView(msgspec.Struct, frozen=True, kw_only=True):
     """A node as the device sees it at a decision."""
 
     backlog_s: NotNegative
-    """The reported backlog, plus this device's requests that are on their way to the node or will
-    be sent there first.
+    """The reported backlog, plus this device's requests that will reach the node first.
+
+    Those are on their way to the node, or will be sent there before this one.
     """
     num_waiting: int
     num_own: int
@@ -311,8 +316,9 @@ class RouteView(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class Trends(msgspec.Struct, frozen=True, kw_only=True):
-    """Moving averages over the device's last 32 or so requests, this one included
-    (runtime/core/reports/trends.py).
+    """Moving averages over the device's last 32 or so requests, including this one.
+
+    See runtime/core/reports/trends.py.
     """
 
     num_requests: Count = 0

@@ -54,13 +54,16 @@ MAX_DIGEST_CHARS = 64
 Digest = Annotated[str, msgspec.Meta(max_length=MAX_DIGEST_CHARS)]
 FitPhase = Literal["joining", "training", "done", "failed"]
 Scoring = Literal["no", "first", "only", "compare"]
-"""Whether a client measures a round's weights on its held-back data: before its local steps, or in
-their place. `compare` ends a job: the round has the job's first weights, and the client compares
-them with those that it has measured last.
+"""Whether a client evaluates a round's weights on its held-back data.
+
+It does so before its local steps (`first`), or in their place (`only`). `compare` ends a job: the
+round has the job's first weights, and the client compares them with those that it has measured
+last.
 """
 Outcomes = tuple[Count, Count, Count, Count]
-"""Held-back examples that get the right reply from: neither version, only the new one, only the old
-one, both.
+"""The numbers of held-back examples, by the versions that predict them correctly.
+
+The order is: neither version, only the new one, only the old one, both.
 """
 
 
@@ -77,8 +80,9 @@ class FitStart(Tagged, kw_only=True):
     job: FitJob
     role: Role
     clients: tuple[str, ...] = ()
-    """Names of the clients whose updates a `root` or an `aggregator` waits for, or whose tasks a
-    `client` may repeat.
+    """The names of the clients whose updates a `root` or an `aggregator` waits for.
+
+    For a `client`, these are the clients whose tasks it may repeat.
     """
     client: int = -1
     """Index of a client's part of the data."""
@@ -91,15 +95,14 @@ class FitReady(Tagged, kw_only=True):
     num_examples: int
     num_parameters: int
     resumed_round: int = 0
-    """Rounds that the job has completed already: before this start, or in an earlier run whose
-    state the node has saved.
+    """The number of rounds that the job has already completed.
+
+    They ran before this start, or in an earlier run whose state the node has saved.
     """
     num_held_back: Count = 0
     """Number of examples that a client with its own data holds back to measure accuracy."""
     classes: bytes = b""
-    """One bit for each class of the job: whether a client with its own data trains on examples of
-    that class.
-    """
+    """One bit for each class of the job, set if a client trains on its own data of that class."""
     hardware: Annotated[str, msgspec.Meta(max_length=100)] = ""
     """The client's training hardware: `4 cores`, or the name of a GPU."""
     left_out: list[str] = []
@@ -107,8 +110,9 @@ class FitReady(Tagged, kw_only=True):
 
 
 class FitInvite(Tagged, kw_only=True):
-    """Session to edge, and edge to its devices: a trainer asks these devices to train on their own
-    data.
+    """A trainer's invitation to these devices to train on their own data.
+
+    It goes from the session to an edge, and from the edge to its devices.
 
     The edge answers with each Enrolment that it has, and then with a FitReport. The session repeats
     it, so devices may come at any time.
@@ -117,8 +121,9 @@ class FitInvite(Tagged, kw_only=True):
     request_id: int
     job: str
     terms: bytes
-    """The job, its clients and the time, as the trainer has signed them
-    (runtime/training/common/invitations.py).
+    """The job, its clients and the time, as the trainer has signed them.
+
+    See runtime/training/common/invitations.py.
     """
     key: Annotated[str, msgspec.Meta(max_length=64)] = ""
     signature: Annotated[str, msgspec.Meta(max_length=128)] = ""
@@ -185,8 +190,10 @@ class VersionOutcomes(msgspec.Struct, frozen=True):
     """
     by_client: dict[str, Outcomes] = {}
     worst_without: list[tuple[Count, Outcomes]] | None = None
-    """For each client in `by_client`, sorted by name: the index of the class that does worst at all
-    other clients, and its outcomes there. None if the server has only the sums of the classes.
+    """For each client, the class that does worst at all other clients.
+
+    An entry has the index of the class, and its outcomes there. The clients are those of
+    `by_client`, sorted by name. It is None if the server has only the sums of the classes.
     """
     scarce: bytes = b""
     """One bit for each class: whether it has too few examples without some client."""
@@ -212,11 +219,9 @@ class RoundRecord(msgspec.Struct, frozen=True, kw_only=True):
     loss: float
     """Training loss of the clients' minibatches, weighted by examples."""
     accuracy: float | None = None
-    """Accuracy of the new weights on the test split, or on all of `held_back`; `local`: mean over
-    the clients' weights.
+    """The accuracy of the new weights on the test split, or on all of `held_back`.
 
-    None without an
-    evaluation.
+    For `local`, it is the mean over the clients' weights. It is None without an evaluation.
     """
     test_loss: float | None = None
     compute_s: float
@@ -224,9 +229,10 @@ class RoundRecord(msgspec.Struct, frozen=True, kw_only=True):
     transfer_s: float
     """Transfer of weights and update for the slowest client, waiting for links included."""
     waiting_s: float
-    """The rest of the time until the last update or the deadline: waiting for missing clients, and
-    the key exchange of secure aggregation. Aggregation and evaluation are in none of the three
-    durations, only in `at_s`.
+    """The rest of the time until the last update or the deadline.
+
+    It is spent waiting for missing clients, and on the key exchange of secure aggregation.
+    Aggregation and evaluation are in none of the three durations, only in `at_s`.
     """
     up_bytes: tuple[int, int] = (0, 0)
     """Received over the uplinks and over the wan, headers included."""
@@ -244,9 +250,7 @@ class RoundRecord(msgspec.Struct, frozen=True, kw_only=True):
     masking: MaskingCost | None = None
     """Cost of secure aggregation, if used. Its bytes are also in `up_bytes` and `down_bytes`."""
     consensus_distance: float | None = None
-    """Weighted root mean square distance of the peers' weights from their mean, in jobs without a
-    server.
-    """
+    """The weighted RMS distance of the peers' weights from their mean, in jobs without a server."""
     epsilon: float | None = None
     """Privacy budget spent so far, with rounds that a crash undid.
 
@@ -268,9 +272,7 @@ class RoundRecord(msgspec.Struct, frozen=True, kw_only=True):
     The measured times and bytes are those of the messages on the links.
     """
     held_back: dict[str, Tally] = {}
-    """Client -> the result of the new weights on its held-back data, in a job on the clients' own
-    data.
-    """
+    """The result of the new weights on each client's held-back data, in a job on their own data."""
     comparison: VersionOutcomes | None = None
     """Compares the first and the last weights of a job on the clients' own data.
 
@@ -284,10 +286,9 @@ class RoundRecord(msgspec.Struct, frozen=True, kw_only=True):
     tau_by: Literal["", "configuration", "adaptive", "policy"] = ""
     """Who chose `tau`. Empty in records of older versions."""
     serving_s: float | None = None
-    """The 95th percentile of the responses' latency during the round, on the client where it was
-    highest.
+    """The p95 latency of the responses during the round, on the client where it was highest.
 
-    None without responses.
+    It is None without responses.
     """
 
 
@@ -389,10 +390,9 @@ class Round(Tagged, kw_only=True, omit_defaults=True):
     It masks its update with them.
     """
     copy: Count = 0
-    """With backup copies: 0 is the client's own part of the data, 1 that of the next client, and so
-    on.
+    """With backup copies, the part of the data to train on.
 
-    Only 0 comes with weights.
+    0 is the client's own part, 1 that of the next client, and so on. Only 0 comes with weights.
     """
 
     @property

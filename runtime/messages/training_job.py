@@ -82,8 +82,9 @@ NO_OWN_DATA: dict[str, str] = {
 
 
 def _check_model(job: FitJob) -> None:
-    """Refuse settings that do not fit the model or its frozen layers, whose weights reach the
-    clients through the server.
+    """Refuse settings that do not fit the model or its frozen layers.
+
+    The weights of frozen layers reach the clients through the server.
     """
     if job.head_only and job.frozen_layers:
         raise ValueError("head_only freezes all other layers: give --head or --freeze, not both")
@@ -173,8 +174,9 @@ def _check_momentum(job: FitJob) -> None:
 
 
 def _check_private(job: FitJob, privacy: PrivacyConfig) -> None:
-    """The privacy guarantee holds for the noisy mean of clipped updates, and for nothing else that
-    is computed from them.
+    """Refuse settings that would void the privacy guarantee.
+
+    It holds for the noisy mean of clipped updates, and for nothing else that is computed from them.
     """
     if privacy.sampling_fraction != job.sample_fraction:
         raise ValueError(
@@ -301,8 +303,9 @@ class PrivacyConfig(Config, kw_only=True):
     max_norm: Positive
     """L2 norm to which each client's update is clipped (C)."""
     noise_multiplier: NotNegative
-    """Standard deviation of the noise on the sum of updates, in units of `max_norm` (z). 0 clips
-    without any guarantee.
+    """The standard deviation of the noise on the sum of updates, in units of `max_norm` (z).
+
+    With 0, updates are clipped without any guarantee.
     """
     sampling_fraction: Annotated[float, msgspec.Meta(gt=0, le=1)]
     """Probability that a client takes part in a round (q). It must equal `fit.sample_fraction`."""
@@ -326,8 +329,9 @@ class TauSpec(Config, kw_only=True):
     budget_s: Positive = 600.0
     """`adaptive` only: time budget of the job."""
     phi: Positive = 0.025
-    """`adaptive` only: control parameter phi of the paper, which weighs the number of steps against
-    divergence.
+    """The control parameter phi of the paper, for `adaptive` only.
+
+    It weighs the number of steps against divergence.
     """
 
     def __post_init__(self) -> None:
@@ -430,25 +434,24 @@ class FitJob(Config, kw_only=True):
     If false, labels are sent up.
     """
     step_deadline_s: Positive = 10.0
-    """Time after which `split` and `centralised` send an unanswered message again, and
-    `secure_aggregation` drops a silent client.
+    """The time after which `split` and `centralised` send an unanswered message again.
 
-    It should be longer than the largest message takes on the link.
+    After the same time, `secure_aggregation` drops a silent client. It should be longer than the
+    largest message takes on the link.
     """
     step_retries: Count = 3
     """`split` only: retries of a message before the edge gives up the device's round."""
     seed: Count = 0
-    """Seed of the initial weights that the model has not learned, and of the clients sampled for
-    each round.
-    """
+    """The seed of the initial weights that the model has not learned, and of client sampling."""
     folder: str = ""
     """Folder for the state of the job, below each node's state folder.
 
     `drlctl fit` sets it. Default: a restart loses it.
     """
     max_claim: Count = 3
-    """Largest weight of a client in the average, relative to the others' median, because it may lie
-    about its examples. 0: no limit.
+    """The largest weight of a client in the average, relative to the median of the others.
+
+    The limit exists because a client may lie about its examples. 0 is no limit.
     """
 
     def __post_init__(self) -> None:

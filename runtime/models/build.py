@@ -138,14 +138,19 @@ def build_version(
     *,
     cache: Path | None = None,
 ) -> NewVersion:
-    """Build a version of a model from the result of a training job, with the preprocessing,
-    variants and exits that the model has.
+    """Build a version of a model from the result of a training job.
 
-    `weights`: safetensors with the state dict of the factory's network, whose logits have one value
-    for each of `classes`.
-    `cache`: a folder for the new files, in place of that of the user's models.
-    Raises InvalidModel for weights that do not fit, and like `find_spec`, `make_fitted_spec` and
-    `ensure_model`.
+    The version has the same preprocessing, variants and exits as the model.
+
+    Args:
+        name: The name of the model.
+        weights: A safetensors file with the state dict of the factory's network.
+        classes: The names of the classes, one for each of the network's logits.
+        progress: Receives the progress of the build.
+        cache: A folder for the new files, in place of that of the user's models.
+
+    Raises InvalidModel for weights that do not fit, and the errors of `find_spec`,
+    `make_fitted_spec` and `ensure_model`.
     """
     spec = make_fitted_spec(
         find_spec(name), Path(import_file(weights.read_bytes(), ".safetensors", cache)), classes

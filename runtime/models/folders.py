@@ -42,9 +42,7 @@ def list_folders(parent: Path, name: str) -> list[Path]:
 
 
 def check_whole(folder: Path) -> None:
-    """Raise UnknownModel unless the manifest can be read, and all files are in the folder and have
-    their sizes.
-    """
+    """Raise UnknownModel unless the manifest is readable, and all files exist with their sizes."""
     _require_file(folder, MANIFEST_NAME)
     for file in list_stored_files(load_manifest(folder)):
         if _require_file(folder, file.path).stat().st_size != file.num_bytes:

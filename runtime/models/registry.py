@@ -1,5 +1,6 @@
-"""The registry of models: those of the zoo, which come with drlctl, and the user's own in
-`get_models_dir()`.
+"""The registry of models.
+
+It has the zoo, which comes with drlctl, and the user's own models in `get_models_dir()`.
 
 That folder has:
 
@@ -45,21 +46,21 @@ class Addition(msgspec.Struct, frozen=True):
 
 
 class _NameFile(msgspec.Struct, frozen=True, kw_only=True):
-    """The content of NAME.model.json, which links a model's name to its folder and its
-    specification.
-    """
+    """The content of NAME.model.json, which links a name to a model's folder and specification."""
 
     folder: str = ""
     """Name of the model's folder; empty if it is not built yet."""
     spec: object = None
-    """The specification, decoded only when needed, so that the model stays usable if a later drlctl
-    changes the format.
+    """The specification, which is decoded only when needed.
+
+    The model thus stays usable if a later drlctl changes the format.
     """
     source: ModelSource | None = None
     addition: Addition | None = None
     versions: dict[str, object] = {}
-    """Folder name -> specification, for the versions that jobs have trained, and those from which
-    they started.
+    """The specification of each version, by the name of its folder.
+
+    These are the versions that jobs have trained, and those from which they started.
     """
 
 
@@ -172,9 +173,7 @@ def register(
 
 
 def keep_trained_version(spec: ModelSpec, folder: Path) -> None:
-    """Remember a trained version of one of the user's models, and the present one, for
-    `switch_version`.
-    """
+    """Remember a trained version of a user's model, and the present one, for `switch_version`."""
     entry = _read_entry(spec.name)
     if entry is not None and spec.name not in ZOO:
         versions = entry.versions | {entry.folder: entry.spec, folder.name: spec}
@@ -206,8 +205,7 @@ def add_folder(source: Path) -> Path:
 
 
 def remove(name: str) -> None:
-    """Remove one of the user's models with all its folders, and the imported files that no model
-    needs.
+    """Remove a user's model with all its folders, and the imported files that no model needs.
 
     Raises UnknownModel.
     """

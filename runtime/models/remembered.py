@@ -1,5 +1,6 @@
-"""What a model remembers for the next `drlctl models add`: the file that owns its name, and its
-options.
+"""What a model remembers for the next `drlctl models add`.
+
+That is the file that owns its name, and its options.
 """
 
 from __future__ import annotations
@@ -63,8 +64,9 @@ def _is_copy(target: str, name: str) -> bool:
 
 
 def recall_options(name: str, named: ModelOptions, reset: Sequence[str] = ()) -> ModelOptions:
-    """The options of the model's last `add` that still apply beside the newly named ones, except
-    the fields in `reset`.
+    """The options of the model's last `add` that still apply beside the newly named ones.
+
+    The fields in `reset` are left out.
     """
     try:
         spec = read_known_spec(name)

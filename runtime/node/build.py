@@ -1,5 +1,6 @@
-"""Builds the state machine of a node from its configuration, for a live process and for the
-event-driven simulator.
+"""Builds the state machine of a node from its configuration.
+
+Live processes and the event-driven simulator both use it.
 """
 
 from __future__ import annotations
@@ -66,8 +67,9 @@ class NodeDependencies(msgspec.Struct, frozen=True, kw_only=True):
     free_bytes: float = math.inf
     """Memory that is left with the models loaded."""
     is_profiled: bool = False
-    """Whether the manifests have the times of the node's own tier, so that no slowdown applies, as
-    in the simulator. A device then also uses its edges without asking for their offers.
+    """Whether the manifests have the times of the node's own tier, as in the simulator.
+
+    If so, no slowdown applies. A device then also uses its edges without asking for their offers.
     """
     bytes_of: BytesOf = count_sealed_bytes
     """Tells the size of a message on the wire."""
@@ -89,9 +91,7 @@ def build_machine(config: NodeConfig, dependencies: NodeDependencies) -> Machine
 
 
 def assemble(node: NodeMachine, config: NodeConfig, dependencies: NodeDependencies) -> Machine:
-    """Make a device or a server of a node, and plug in the features that its configuration switches
-    on.
-    """
+    """Make a node a device or a server, and plug in the features that its configuration enables."""
     topology = config.topology
     tier = config.machine
     power = (topology.compute_power, topology.radio_power) if config.tier == "device" else None

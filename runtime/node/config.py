@@ -38,8 +38,9 @@ class NodeConfig(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_field
     A node that only trains saves that time and memory.
     """
     store_dir: FilePath = ""
-    """Folder for the files of releases; empty: a folder in the cache that all nodes of this host
-    share.
+    """The folder for the files of releases.
+
+    If it is empty, a folder in the cache is used, which all nodes of this host share.
     """
     store_bytes: int = 4 << 30
     """Largest total size of the files of releases on the disk."""
@@ -57,8 +58,9 @@ class NodeConfig(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_field
     With `topology.routing` it uses all.
     """
     discover: bool = False
-    """Device only: also use edges that are announced on the local network, if their keys have the
-    role edge.
+    """Whether a device also uses edges that are announced on the local network.
+
+    Their keys must have the role edge.
     """
     edges_in_keyring: bool = False
     """Device only: also use the edges whose addresses are in its keyring."""
@@ -67,8 +69,9 @@ class NodeConfig(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_field
     controller: str = ""
     """Address of the controller whose releases it follows. Such a node has no `model_dirs`."""
     has_free_reports: bool = False
-    """Device only: whether its controller is on this host, so that reports neither count as traffic
-    nor are reduced to save it.
+    """Whether a device's controller is on the same host.
+
+    If so, reports neither count as traffic nor are reduced to save it.
     """
     cost_model: FilePath = ""
     """Device only: file with the cost model of the fallback."""
@@ -85,8 +88,9 @@ class NodeConfig(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_field
     ledger: FilePath = ""
     """Device only: the file that keeps the accounts of its goals."""
     allowed_policies: tuple[str, ...] = ()
-    """Device only: the classes and agents that a release may name
-    (drlctl/policy/named_policies.py).
+    """The classes and agents that a release may name on a device.
+
+    See drlctl/policy/named_policies.py.
     """
     topology: Topology = Topology()
     backend: BackendConfig = BackendConfig()
@@ -179,12 +183,10 @@ def load_node_config(path: Path) -> NodeConfig:
 
 
 def make_node_configs(device: NodeConfig, num_devices: int) -> list[NodeConfig]:
-    """Configurations of all nodes of a topology, from the cloud down, with the settings of
-    `device`.
+    """Make the configurations of all nodes of a topology, from the cloud to the devices.
 
-    Node names stand in for addresses.
-
-    Raises InvalidConfig if the topology names fewer than `num_devices` devices.
+    They have the settings of `device`, and node names stand in for addresses. Raises InvalidConfig
+    if the topology names fewer than `num_devices` devices.
     """
     topology = device.topology
     if topology.devices and num_devices > topology.num_devices:

@@ -1,5 +1,6 @@
-"""Collects the `NodeDependencies` with which a live node's state machine starts: models, release,
-fallback and trusted keys.
+"""Collects the `NodeDependencies` with which a live node's state machine starts.
+
+These are its models, release, fallback and trusted keys.
 
 A node has its models either from its first release, or from the folders in its configuration.
 """
@@ -30,8 +31,9 @@ from drlctl.runtime.training.common.invitations import read_invitation
 
 
 def make_edge_trust(config: NodeConfig) -> Callable[[str], bool]:
-    """A function that tells whether the node may use the edge at an address that another node has
-    named.
+    """Make a function that tells whether the node may use an edge that another node has named.
+
+    The function takes the edge's address.
     """
     return partial(trusts_edge, _open_keyring(config))
 

@@ -76,9 +76,7 @@ class EmulatedLinks:
         It is None if it is real.
         """
         self._to_servers: dict[bytes, EmulatedLink | None] = {}
-        """The link to each server, by the server's name, and also by its address once it has told
-        its name.
-        """
+        """The link to each server, by its name, and by its address once it has told its name."""
         if config.tier == "device":
             self.up = self._get_outward_link(topology.get_uplink(config.name, ""), known)
             servers = (*topology.list_names("edge"), "cloud")
@@ -114,8 +112,9 @@ class EmulatedLinks:
     def _get_outward_link(
         self, link: NamedLink, known: dict[str, EmulatedLink]
     ) -> EmulatedLink | None:
-        """The upward direction of a link, which is added to `known` if it is new; None if the link
-        is real.
+        """The upstream direction of a link, or None if the link is real.
+
+        A new link is added to `known`.
         """
         if link.config.emulated and link.name not in known:
             known[link.name] = EmulatedLink(
@@ -128,8 +127,9 @@ class EmulatedLinks:
         return known.get(link.name)
 
     def throttle(self, bytes_per_s: int | None) -> None:
-        """Replace a device's links up, even real ones, by one of this bandwidth. 0 cuts it, and
-        None restores the configured links.
+        """Replace a device's upstream links, even real ones, by one of this bandwidth.
+
+        0 cuts it, and None restores the configured links.
         """
         self._throttled = None
         if bytes_per_s is not None:
@@ -181,8 +181,9 @@ class EmulatedLinks:
         return _DOWNSTREAM.get(self._config.tier)
 
     def _connect(self, event: Received, kind: str, config: LinkConfig) -> None:
-        """Give the event's sender a link down with this configuration, unless it has one, or the
-        link is real.
+        """Give the event's sender a downstream link with this configuration.
+
+        Nothing is added if it has one already, or if the link is real.
         """
         downstream = self._downstream.get(event.peer)
         if not config.emulated:
@@ -205,8 +206,9 @@ class EmulatedLinks:
             self._downstream[event.peer] = _Downstream(kind, link, config)
 
     def schedule_arrival_s(self, send: Send, at_s: float) -> float:
-        """When a message that is sent now arrives; now if its link is real, and for the messages
-        that start or resume an episode.
+        """The time at which a message arrives if it is sent at `at_s`.
+
+        That is `at_s` itself on a real link, and for the messages that start or resume an episode.
         """
         if send.target == "down":
             downstream = self._downstream.get(send.peer)
@@ -246,13 +248,10 @@ class EmulatedLinks:
                 link.restart(start.seed, start.zero_s, start.client)
 
     def report_moving(self, peers: Iterable[Peer], at_s: float) -> list[ConnectionChanged]:
-        """A "moving" event for each peer whose tick is due while a slow payload is still on its way
-        there.
+        """Make a "moving" event for each peer to which a slow payload is still on its way.
 
-        Call it before a Tick.
-
-        On a real link the kernel reports such progress. The event keeps a peer behind a slow link
-        from counting as lost.
+        Only peers whose tick is due get one, so call this before a Tick. On a real link the kernel
+        reports such progress. The event keeps a peer behind a slow link from counting as lost.
         """
         return [
             ConnectionChanged(source="up", peer=peer.name, change="moving", at_s=at_s)

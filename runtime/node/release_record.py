@@ -1,5 +1,7 @@
-"""A node's record on its disk: the owner's limits, the release with which it starts, and the
-releases that have killed it.
+"""A node's record on its disk.
+
+It has the owner's limits, the release with which the node starts, and the releases that have killed
+it.
 
 A process that the kernel kills cannot write anything. So the node counts a death before it loads a
 new release. It removes that count when it has run with the release for a while (the probation), or
@@ -113,9 +115,7 @@ class ReleaseRecord:
             self._save()
 
     def end_loading(self, at_s: float) -> None:
-        """Start the clock of the probation, because the release is loaded or has failed with an
-        error.
-        """
+        """Start the clock of the probation, once the release has loaded or failed with an error."""
         self._passes_at_s = min(self._passes_at_s, at_s + PROBATION_S)
 
     def is_due(self, at_s: float) -> bool:
@@ -123,7 +123,7 @@ class ReleaseRecord:
         return at_s >= self._passes_at_s or not self.is_saved
 
     def update(self, at_s: float) -> None:
-        """End a probation that the node has survived, and write what the disk has refused before."""
+        """End a probation that the node has survived, and retry any write that has failed."""
         if at_s >= self._passes_at_s:
             # The machine may have been mended, so a rollback may try the others again.
             if self._on_probation:

@@ -1,5 +1,6 @@
-"""The sockets of a node's process: they turn arriving messages into events, and perform Send and
-Connect.
+"""The sockets of a node's process.
+
+They turn arriving messages into events, and perform Send and Connect.
 
 Clients and downstream nodes connect to one listening ZeroMQ socket, the router. Their messages have
 the source "down". The node has a dealer socket for each upstream peer ("up") and each controller. A
@@ -72,9 +73,7 @@ class NodeSockets:
         self._controller_look_at_s = 0.0
 
     def count_traffic(self, exempt: str) -> int:
-        """Total bytes of traffic so far with the addresses to which the node has connected, except
-        `exempt`.
-        """
+        """The bytes exchanged so far with all addresses that it connects to, except `exempt`."""
         return round(sum(map(traffic_bytes.__getitem__, self._addresses - {exempt})))
 
     def add(self, source: Source, address: bytes, instead: str = "") -> None:
@@ -154,8 +153,9 @@ class NodeSockets:
         return dealer is not None and dealer.send(frames)
 
     def read(self, endpoint: Endpoint) -> list[Event]:
-        """The events for the next message or connection change of an endpoint that the poller has
-        returned.
+        """Turn an endpoint's next message or connection change into events.
+
+        The endpoint is one that the poller has returned.
         """
         if endpoint is self.router:
             received = self.router.recv()

@@ -101,8 +101,9 @@ def profile_codecs(
 
 
 def time_codec(codec: str, samples: Sequence[Tensors]) -> np.ndarray:
-    """Seconds to encode and to decode the tensors of one request, float64 [2]: medians over the
-    samples of each one's fastest run.
+    """The seconds to encode and to decode the tensors of one request, float64 [2].
+
+    They are the medians over the samples of each sample's fastest run.
     """
     seconds = np.empty((REPEATS, len(samples), 2))
     for repeat in range(REPEATS):
@@ -160,8 +161,9 @@ def _grade_predictions(
     plain: tuple[str, ...],
     losses: Mapping[str, float],
 ) -> dict[str, tuple[tuple[str, ...], ...]]:
-    """Lossy codec -> cut -> exit: which examples are right if the tensors of the cut are sent with
-    this codec.
+    """Find which examples are predicted correctly if a cut is sent with a lossy codec.
+
+    The result is indexed by codec, cut and exit.
     """
     ends = engine.manifest.exit_ends
     kind = make_prediction_kind(engine.manifest)

@@ -50,8 +50,9 @@ def measure_thumbnail_s(
 
 
 def measure_payload_lookup_s() -> tuple[float, float]:
-    """(seconds for the fingerprint of any payload, additional seconds per byte), from a small and a
-    large payload.
+    """Measure the fixed seconds and the seconds per byte of a payload's fingerprint.
+
+    They follow from a small and a large payload.
     """
     small_s, large_s = (
         _time_inspection_s([np.zeros(size, dtype=np.uint8)] * NUM_INSPECTIONS, digest=True)

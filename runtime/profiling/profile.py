@@ -46,8 +46,9 @@ class CodecProfile(msgspec.Struct, frozen=True, kw_only=True):
     """tier -> seconds to encode the tensors of each cut there, emulated slowdown included."""
     decode_s: dict[str, tuple[float, ...]]
     correct: dict[str, tuple[tuple[str, ...], ...]]
-    """split -> cut -> exit: which examples are right if that cut is sent with this codec; empty for
-    lossless codecs.
+    """Which examples are predicted correctly if a cut is sent with this codec.
+
+    It is indexed by split, cut and exit, and is empty for lossless codecs.
     """
 
     def scale_times(self, factors: Factors) -> CodecProfile:
@@ -104,21 +105,20 @@ class VariantProfile(msgspec.Struct, frozen=True, kw_only=True):
     codecs: dict[str, CodecProfile] = {}
     """The codecs that the scenario allows, except identity."""
     reconstruction_nmse: tuple[float, ...] = ()
-    """Error of an attacker's reconstruction of the input from cut k, 0..S: 0 for the input itself,
-    1 for the mean image.
+    """The error of an attacker's reconstruction of the input from each cut 0..S.
 
-    Empty unless measured with `drlctl profile --privacy`. Source:
-    runtime/models/privacy/reconstruction.py.
+    It is 0 for the input itself, and 1 for the mean image. It is empty unless measured with
+    `drlctl profile --privacy`. Source: runtime/models/privacy/reconstruction.py.
     """
     reconstruction_ssim: tuple[float, ...] = ()
-    """Structural similarity between the input and the attacker's reconstruction: 1 for the input
-    itself.
+    """The structural similarity between the input and the attacker's reconstruction.
 
-    Empty unless measured.
+    It is 1 for the input itself, and empty unless measured.
     """
     batch_fixed_fraction: float | None = None
-    """Share of a run's time that a batch takes only once (runtime/inference/batching.py,
-    `estimate_batch_s`); None: not measured.
+    """The share of a run's time that a batch takes only once, or None if it was not measured.
+
+    See `estimate_batch_s` in runtime/inference/batching.py.
     """
     exit_taken: dict[str, str] = {}
     """split -> a digit per example: the first exit with enough confidence, or the last.
@@ -219,8 +219,9 @@ class FileProfile(msgspec.Struct, frozen=True, kw_only=True):
     num_bytes: dict[str, tuple[int, ...]]
     """split -> size of each example's file."""
     decode_s: dict[str, tuple[float, float]]
-    """tier -> (seconds for any file, additional seconds per byte) of decoding there, emulated
-    slowdown included.
+    """The decoding time on each tier, as (seconds for any file, additional seconds per byte).
+
+    It includes the emulated slowdown.
     """
 
     def compute_mean_bytes(self, split: str) -> float:
@@ -317,8 +318,9 @@ class SpeedTrace(msgspec.Struct, frozen=True):
     time_factors: Annotated[
         tuple[tuple[Positive, Positive, Positive], ...], msgspec.Meta(min_length=1)
     ] = ((1.0, 1.0, 1.0),)
-    """For each step, how many times as long as profiled a computation takes that starts then, on
-    device, edge and cloud.
+    """For each step, the slowdown of a computation that starts then, on device, edge and cloud.
+
+    It is relative to the profiled time.
     """
     step_s: Annotated[float, msgspec.Meta(ge=1e-6)] = 1.0
 
@@ -354,14 +356,16 @@ class Profile(msgspec.Struct, frozen=True, kw_only=True):
     memory_bytes: dict[str, int]
     """tier -> peak resident set size of its node."""
     lookup_s: float = 0.0
-    """Seconds for the fingerprint of a raw input on the device, emulated slowdown included; 0: not
-    measured.
+    """The seconds for the fingerprint of a raw input on the device, or 0 if not measured.
+
+    They include the emulated slowdown.
     """
     thumbnail_s: float = 0.0
     """Seconds for the thumbnail of a frame on the device; 0: not measured."""
     edge_lookup_s: float = 0.0
-    """Seconds for the fingerprint of any payload on the edge, emulated slowdown included; 0: not
-    measured.
+    """The seconds for the fingerprint of any payload on the edge, or 0 if not measured.
+
+    They include the emulated slowdown.
     """
     edge_lookup_s_per_byte: float = 0.0
     """Additional seconds per byte of the payload."""
@@ -391,8 +395,9 @@ class Profile(msgspec.Struct, frozen=True, kw_only=True):
     table_cuts: tuple[int, ...] = ()
     """Number of the table's blocks before each cut 0..S."""
     speeds: tuple[Speed, Speed, Speed] | None = None
-    """Speeds of device, edge and cloud, by which the manifest's times were scaled
-    (runtime/profiling/reference.py); None: fixed times.
+    """The speeds of device, edge and cloud, by which the manifest's times were scaled.
+
+    It is None if the times are fixed. See runtime/profiling/reference.py.
     """
     has_cloud: bool = True
     """False for a system of device and edge. Its simulated device never reaches a cloud."""
@@ -401,8 +406,9 @@ class Profile(msgspec.Struct, frozen=True, kw_only=True):
     speed_trace: SpeedTrace = SpeedTrace()
 
     def scale_times(self, factors: Factors) -> Profile:
-        """A copy in which all computation times of a tier, including its machine's, are multiplied
-        by the tier's factor.
+        """Return a copy with all computation times of each tier multiplied by the tier's factor.
+
+        That includes the time of the tier's machine.
         """
         device = factors.get("device", 1.0)
         edge = factors.get("edge", 1.0)
@@ -514,9 +520,7 @@ class Profile(msgspec.Struct, frozen=True, kw_only=True):
         )
 
     def find_leakage(self, outcome: Outcome) -> float:
-        """The measured leakage of what a request has sent, also if the device computed it in the
-        end.
-        """
+        """The measured leakage of what a request has sent, even if the device then computed it."""
         decisions = (outcome.first_decision, outcome.decision)
         if outcome.link_bytes[0]:  # something has crossed the uplink
             sent = [
@@ -553,9 +557,7 @@ def read_bits(text: str) -> np.ndarray:
 
 
 def write_bits(correct: np.ndarray) -> tuple[str, ...]:
-    """A boolean array [rows, N] as one string per row, with a character per example: 1 right, 0
-    wrong.
-    """
+    """Write a boolean array [rows, N] as one string per row, with 1 for correct and 0 for wrong."""
     return tuple("".join("1" if right else "0" for right in row) for row in correct)
 
 

@@ -1,5 +1,6 @@
-"""Measurements that complete a reference profile for the simulators: leakage, batches, and look-ups
-of caches and filters.
+"""Measurements that complete a reference profile for the simulators.
+
+They cover leakage, batches, and the look-ups of caches and filters.
 
 The reference profile (reference.py) has a model's times, sizes and accuracies. `complete_reference`
 adds to it:
@@ -50,10 +51,9 @@ LARGEST_BATCH = 8
 def complete_reference(
     reference: Profile, model_dir: Path, frame_filter: FilterConfig | None = None
 ) -> Profile:
-    """Add leakage, batch costs and look-up times, measured on this host, to a model's reference
-    profile.
+    """Add leakage, batch costs and look-up times to a model's reference profile.
 
-    Raises UnknownModel.
+    They are measured on this host. Raises UnknownModel.
     """
     engine = Engine(model_dir)
     variants = {
@@ -84,8 +84,9 @@ def complete_reference(
 
 
 def measure_leakage(engine: Engine, model_dir: Path, variant: str) -> tuple[float, ...]:
-    """Distance correlation between raw inputs and the tensors of each cut 0..S, on validation
-    examples.
+    """The distance correlation between raw inputs and the tensors of each cut 0..S.
+
+    It is measured on validation examples.
     """
     examples = load_sample(model_dir, "validation")
 

@@ -203,8 +203,9 @@ def _compare_with_builder(engine: Engine, inputs: Sequence[np.ndarray]) -> dict[
 def _add_results(
     info: VariantProfile, manifest: Manifest, model_dir: Path, variant: str
 ) -> VariantProfile:
-    """Replace the placeholders by the stored results of the model's examples: which are right at
-    each exit, and where each leaves.
+    """Replace the placeholders by the stored results of the model's examples.
+
+    These say which examples each exit predicts correctly, and where each example leaves.
     """
     results = {split: load_sample_results(model_dir, split, variant) for split in SPLITS}
     thresholds = manifest.variants[variant].exit_thresholds

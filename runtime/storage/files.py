@@ -233,8 +233,9 @@ def read_with_spare(
 
 
 def get_cache_dir() -> Path:
-    """The folder of files that can be made again: $DRLCTL_CACHE, else $XDG_CACHE_HOME/drlctl, else
-    ~/.cache/drlctl.
+    """The folder of files that can be made again.
+
+    It is $DRLCTL_CACHE, or else $XDG_CACHE_HOME/drlctl, or else ~/.cache/drlctl.
     """
     return Path(
         os.environ.get("DRLCTL_CACHE")
@@ -244,18 +245,19 @@ def get_cache_dir() -> Path:
 
 
 def get_machine_dir() -> Path:
-    """The folder of a machine or person that has joined a site: $DRLCTL_MACHINE, else `machine`
-    beside the folder of the user's models.
+    """The folder of a machine or person that has joined a site.
+
+    It is $DRLCTL_MACHINE, or else `machine` beside the folder of the user's models.
     """
     return Path(os.environ.get("DRLCTL_MACHINE") or get_models_dir().with_name("machine"))
 
 
 def get_models_dir(cache: Path | None = None) -> Path:
-    """The folder of the user's own models: $DRLCTL_MODELS, else $XDG_DATA_HOME/drlctl/models, else
-    ~/.local/share/drlctl/models.
+    """The folder of the user's own models.
 
-    It is `models` in the cache if `cache` is given, if only $DRLCTL_CACHE is set, and for users
-    without a home folder.
+    It is $DRLCTL_MODELS, or else $XDG_DATA_HOME/drlctl/models, or else
+    ~/.local/share/drlctl/models. But it is `models` in the cache if `cache` is given, if only
+    $DRLCTL_CACHE is set, and for users without a home folder.
     """
     if cache is not None:
         return cache / "models"
@@ -297,11 +299,10 @@ def get_user_id() -> int | None:
 
 
 def make_private_temporary_dir() -> Path:
-    """A folder for temporary files that only this user can write to, the same for all of the user's
-    processes.
+    """Make a folder for temporary files that only this user can write to.
 
-    Raises InvalidConfig if it belongs to another user; OSError if there is no folder for temporary
-    files.
+    All of the user's processes get the same folder. Raises InvalidConfig if it belongs to another
+    user, and OSError if there is no folder for temporary files.
     """
     user = get_user_id()
     # TEMP is private on Windows.

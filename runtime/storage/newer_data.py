@@ -16,8 +16,9 @@ _UNKNOWN = object()
 
 
 def has_unknown_name(error: Exception) -> bool:
-    """Whether msgspec has met an unknown tag, word of a Literal, or field of a struct that allows
-    no others.
+    """Whether msgspec has met an unknown tag, Literal value or field.
+
+    An unknown field is an error only in a struct that allows no others.
     """
     return str(error).startswith(
         ("Invalid value ", "Invalid enum value ", "Object contains unknown field ")

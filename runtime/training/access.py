@@ -36,9 +36,7 @@ TRAIN_ON = re.compile(r"cpu(:[1-9]\d{0,3})?|cuda(:\d{1,2})?|mps|")
 
 
 class TrainingAccess(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
-    """What a node's operator allows training jobs, in addition to drlctl's own networks and
-    built-in data sets.
-    """
+    """What a node's operator allows training jobs, beyond the built-in networks and data sets."""
 
     networks: tuple[str, ...] = ()
     """Full names `package.module:factory`, or `timm` or `transformers` for their networks.
@@ -47,8 +45,9 @@ class TrainingAccess(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_f
     that opens files named in its arguments.
     """
     strategies: tuple[str, ...] = ()
-    """The custom strategies, `module:Class` or `FILE.py:Class`, that this node may run as a job's
-    server.
+    """The custom strategies that this node may run as a job's server.
+
+    Each is `module:Class` or `FILE.py:Class`.
     """
     data: dict[str, NameOrPath] = {}
     """Name -> path of a data set.
@@ -56,12 +55,15 @@ class TrainingAccess(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_f
     `dataset:package.module:factory` is a callable that returns a torch Dataset.
     """
     own_data: tuple[str, ...] = ()
-    """The names in `data` that serve only jobs on the clients' own data, which send neither
-    examples nor activations.
+    """The names in `data` that serve only jobs on the clients' own data.
+
+    Such jobs send neither examples nor activations.
     """
     state_dir: FilePath = ""
-    """Folder below which jobs save their state. If empty, jobs that save state are refused;
-    those on the clients' own data run without saving it.
+    """The folder below which jobs save their state.
+
+    If it is empty, jobs that save state are refused, but those on the clients' own data run without
+    saving it.
     """
     private: bool = False
     """Whether the node's examples must stay on it, whatever a job says about its data."""
@@ -170,10 +172,9 @@ class TrainingAccess(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_f
 
 
 ALLOW_VARIABLE = "DRLCTL_ALLOW"
-"""Environment variable with the comma-separated paths that configuration files from elsewhere may
-use.
+"""The environment variable with the paths that configuration files from elsewhere may use.
 
-`drlctl --allow` adds to it.
+The paths are separated by commas. `drlctl --allow` adds to them.
 """
 
 
@@ -183,8 +184,9 @@ def list_allowed_names(more: Iterable[str] = ()) -> tuple[str, ...]:
 
 
 def check_files(config: msgspec.Struct, allowed: Collection[str], origin: Path) -> None:
-    """Raise NotAllowed if the configuration in the file `origin` uses files that are neither in its
-    folder nor `allowed`.
+    """Raise NotAllowed if a configuration uses files outside its folder that are not `allowed`.
+
+    `origin` is the configuration's file.
     """
     for name in list_named_files(config):
         path = Path(name)

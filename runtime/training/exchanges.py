@@ -1,5 +1,4 @@
-"""The exchanges of a session with one node that take more than one reply: weights in parts, and
-invitations.
+"""A session's exchanges with a node that take several replies: weights in parts, and invitations.
 
 These blocking calls run in the command that runs a training job (`FitSession` in session.py). A
 `Session` is its connection to one node. Large weights travel as numbered TensorParts, each

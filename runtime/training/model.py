@@ -1,5 +1,6 @@
-"""Prepares a training job for a registered model on the trainer's host: builds the initial weights,
-and saves the result as a state dict.
+"""Prepares a training job for a registered model, on the trainer's host.
+
+It builds the initial weights, and saves the result as a state dict.
 
 Needs the `train` extra. Nodes need neither the model's specification nor its files, only the code
 of its factory.
@@ -285,10 +286,10 @@ def _collect_input_facts(spec: ModelSpec, version: str) -> ModelFacts:
 def _observe(
     network: nn.Module, facts: ModelFacts, spec: ModelSpec, example: torch.Tensor
 ) -> tuple[ModelFacts, torch.Tensor]:
-    """Return `facts` with the network's exits and heads added, and the logits [1, C] of the
-    example.
+    """Run the example to find the network's exits and heads.
 
-    Adds a job's hooks to the network.
+    Returns `facts` with them added, and the logits [1, C] of the example. It also adds a job's
+    hooks to the network.
     """
     # (name, number of outputs) of the layers, in the order in which they run.
     called: list[tuple[str, int]] = []

@@ -1,5 +1,4 @@
-"""A node's participation in training jobs: one job at a time, in the role that the session
-assigned.
+"""A node's participation in training jobs, one at a time, in the role that the session assigned.
 
 The node's state machine passes training messages, the training thread's results and ticks to its
 `Participant`, which resumes the job's coroutines. A session is the connection of the command that
@@ -56,8 +55,9 @@ from drlctl.runtime.training.roles import start_role
 from drlctl.runtime.transport.codecs.payload import NO_PAYLOAD, Payload
 
 ORPHANED_S = 300.0
-"""A node leaves a job on the clients' own data after this time without a message or a new signature
-of a trainer.
+"""The time after which a node leaves a job on the clients' own data that nobody follows.
+
+A message, or a new signature of a trainer, restarts the time.
 """
 
 
@@ -194,7 +194,7 @@ class Participant:
         return self._resume(at_s)
 
     def tick(self, at_s: float) -> list[Instruction]:
-        """Resume the coroutines whose deadlines have passed, or leave a job whose trainer has gone."""
+        """Resume the coroutines whose deadlines have passed, or leave a job without a trainer."""
         if (
             self._start is not None
             and self._start.job.data.is_own

@@ -16,8 +16,9 @@ from drlctl.runtime.messages import FitJob, Role
 from drlctl.runtime.transport.frames import MAX_HEADER_BYTES
 
 NAMES_BYTES = MAX_HEADER_BYTES // 3
-"""Limit on the names of all clients of a job, because the server's role and each record list them
-in one header.
+"""The limit on the total size of the names of a job's clients.
+
+The server's role and each record list them in one header.
 """
 TALLY_BYTES = 20
 """Size of a client's result on its held-back data.
@@ -42,8 +43,10 @@ class AssignedRole(msgspec.Struct, frozen=True, kw_only=True):
     """The node's address. Empty for a device that is invited by its edge."""
     role: Role
     clients: tuple[str, ...] = ()
-    """Names of the nodes that it deals with: those below it, its fellow peers, or the clients whose
-    work it may repeat as a backup.
+    """The names of the nodes that it deals with.
+
+    These are its downstream nodes, its fellow peers, or the clients whose work it may repeat as a
+    backup.
     """
     client: int = -1
     """Index of a client or peer, which selects its part of the data; -1 for other roles."""

@@ -1,6 +1,4 @@
-"""Starts a node's role in a job: the loop of a server, or the calls that an edge or a client
-accepts.
-"""
+"""Starts a node's role in a job: a server's loop, or the calls that an edge or client accepts."""
 
 from __future__ import annotations
 

@@ -1,5 +1,6 @@
-"""Start a training job on running nodes, follow its progress, and restore the roles of restarted
-nodes.
+"""Starts a training job on running nodes, and follows its progress.
+
+It also restores the roles of restarted nodes.
 
 with FitSession(job, assign_roles(job, upstreams, addresses), start=first_weights) as session:
     session.start()    # a job on the clients' own data calls `enrol` first
@@ -49,8 +50,9 @@ from drlctl.runtime.transport.session import Session
 from drlctl.runtime.transport.sockets import Context
 
 PREPARE_S, PREPARE_NODE_S = 120.0, 10.0
-"""Time to import torch, load the data and create the network, and additional time per node, because
-nodes may share cores.
+"""The time allowed to import torch, load the data and create the network.
+
+Each node adds PREPARE_NODE_S, because nodes may share cores.
 """
 POLL_S = 0.2
 CHECK_S = 2.0

@@ -59,8 +59,9 @@ from drlctl.runtime.training.split.tasks import SplitTask
 
 LOWEST_PRIORITY = 19
 REPORT_INTERVAL_S = 0.02
-"""Minimum interval between reports of finished local steps, so that fast steps do not wake the poll
-loop each time.
+"""The minimum interval between reports of finished local steps.
+
+It keeps fast steps from waking the poll loop each time.
 """
 MAX_WAIT_S = 0.5
 """Maximum interval between checks whether the node stops.
@@ -92,9 +93,7 @@ METHODS: dict[type[TrainingTask], str] = {
 
 
 class Cancelled(Exception):
-    """Raised to stop local steps because their round is out of date, or because the node is leaving
-    the job.
-    """
+    """Stops local steps because their round is out of date, or the node is leaving the job."""
 
 
 class TrainingWorker(JobThread[TrainingTask, TrainingResult]):
@@ -241,10 +240,10 @@ class TrainingWorker(JobThread[TrainingTask, TrainingResult]):
         return trainers.make_trainer(replace(task, hardware=hardware), self._after_step), name
 
     def _time_first_steps(self, step_s: Callable[[], float | None]) -> None:
-        """Measure the duration of a step before the first one, which is slower because of cold
-        caches and would be scaled by `slowdown`.
+        """Measure the duration of a step before the first one.
 
-        Takes the fastest of many trial steps, because a busy host disturbs most of them.
+        The first step is slower because of cold caches, which `slowdown` would multiply. The
+        fastest of many trial steps counts, because a busy host disturbs most of them.
         """
         until_s = time.perf_counter() + TRIAL_S
         for _ in range(MAX_TRIALS):

@@ -1,3 +1,1 @@
-"""Messages on the wire: frames, codecs, ZeroMQ sockets, emulated links, and the session of a
-client.
-"""
+"""Messages on the wire: frames, codecs, ZeroMQ sockets, emulated links, and client sessions."""

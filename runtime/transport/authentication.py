@@ -21,9 +21,7 @@ from drlctl.runtime.keys.keyring import CHECK_S, Keyring
 log = logging.getLogger(__name__)
 
 MAX_LOGGED = 1000
-"""Maximum number of refused connections that are logged, so that unknown peers cannot fill the
-disk.
-"""
+"""The most refused connections that are logged, so that unknown peers cannot fill the disk."""
 _DOMAIN = b"drlctl"
 _ZAP_ADDRESS = "inproc://zeromq.zap.01"
 

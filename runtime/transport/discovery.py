@@ -37,16 +37,18 @@ CHECK_S = 1.0
 CALM_S = 0.05
 """Shortest time between two readings of the announcements, however many arrive."""
 AGAIN_S = 15.0
-"""A device without an edge starts its search again after this time. zeroconf asks four times in it,
-and then waits for an hour.
+"""The time after which a device without an edge starts its search again.
+
+zeroconf sends four queries in this time, and then waits for an hour.
 """
 MAX_HOSTS = 8
 """Most addresses in an announcement. A text record has at most 255 bytes."""
 MAX_NAMES = 1024
 """Maximum number of announcements that are kept. The oldest is dropped first."""
 MAX_STRANGERS = 4
-"""Most addresses with untrusted keys that are reported, for the operator who has forgotten to allow
-one.
+"""The maximum number of reported addresses with untrusted keys.
+
+They are reported for the operator who has forgotten to allow one.
 """
 _PLACE = re.compile(r"[0-9]{1,3}(\.[0-9]{1,3}){3}:[0-9]{1,5}")
 _is_signed = functools.lru_cache(MAX_NAMES)(is_signed)

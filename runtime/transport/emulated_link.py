@@ -1,5 +1,6 @@
-"""One direction of an emulated link, at its sender: the model of tcp_model.py with the rate traces
-of clients' episodes.
+"""One direction of an emulated link, at its sender.
+
+It combines the model of tcp_model.py with the rate traces of clients' episodes.
 
 The link sends nothing itself. It returns the time at which a message would arrive, and the node
 delays the message accordingly. A client is a program that sends requests, and an episode is a
@@ -98,8 +99,7 @@ class EmulatedLink:
         self._episodes = {NOBODY: _Episode(seed=0, zero_s=0.0)}
 
     def restart(self, seed: int, zero_s: float, client: int = NOBODY) -> None:
-        """Remove the client's queued messages, and start its trace of `seed` with time zero at
-        `zero_s`.
+        """Remove the client's queued messages, and start its trace of `seed` at `zero_s`.
 
         Until the next restart, messages without a client and clients without an episode follow the
         same trace.
@@ -140,9 +140,7 @@ class EmulatedLink:
         return arrives_at_s
 
     def is_moving(self, silence_s: float, at_s: float) -> bool:
-        """Whether a slow payload is on its way, and moves by at least one packet within
-        `silence_s`.
-        """
+        """Whether a slow payload is on its way, and moves by a packet or more in `silence_s`."""
         return tcp_model.is_moving(
             self.line, *self._ensure_trace(self._episodes[NOBODY]), silence_s, at_s
         )

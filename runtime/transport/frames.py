@@ -173,8 +173,10 @@ def _check_lengths(envelope: _EncodedEnvelope, frames: Sequence[Frame]) -> None:
 
 
 def _check_encoding(envelope: _EncodedEnvelope) -> None:
-    """Raise MalformedMessage for an unknown codec, a wrong number of headers, or tensors that are
-    too large after decoding.
+    """Raise MalformedMessage unless the tensors' encoding is valid.
+
+    It refuses an unknown codec, a wrong number of headers, and tensors that are too large after
+    decoding.
     """
     try:
         find_codec(envelope.codec)

@@ -1,5 +1,6 @@
-"""Closes connections of a listening ZeroMQ socket, so that its peers cannot use up the memory or
-the file descriptors of the process.
+"""Closes connections of a listening ZeroMQ socket.
+
+This keeps its peers from using up the memory or the file descriptors of the process.
 
 Each `Router` (sockets.py) has a `ConnectionGuard`. The router records the bytes that it reads and
 sends for each peer in a `PeerAccount`. Its watcher thread calls `check`, which compares them with
@@ -88,8 +89,9 @@ WELCOME_BYTES = 64 + 170
 Source: RFC 23 and RFC 26 of ZeroMQ.
 """
 RESERVED_FRACTION = 0.25
-"""Share of the descriptors that stays free for the process's own files and sockets, such as those
-to controllers.
+"""The share of the descriptors that stays free for the process's own files and sockets.
+
+Those include the sockets to controllers.
 """
 
 
@@ -150,15 +152,11 @@ class ConnectionGuard:
         self.accounts: dict[bytes, PeerAccount] = {}
         """Peer id -> the peer's account."""
         self._trusts_all = False
-        """Whether the socket has keys, the last check found no stranger, and no connection has come
-        since.
-        """
+        """Whether the socket has keys, the last check found no stranger, and nobody came since."""
         self._checked_at_s = 0.0
         self._checked_memory_bytes = 0
         self.displaced_at_s = -math.inf
-        """The last time (`time.monotonic`) at which a connection was closed because there were too
-        many.
-        """
+        """When a connection was last closed because there were too many (`time.monotonic`)."""
 
     @property
     def num_connections(self) -> int:
@@ -196,8 +194,9 @@ class ConnectionGuard:
             self._close(account.fd)
 
     def check(self) -> None:
-        """Close the connections that exceed a limit or have lost their key, unless the last check
-        was just before.
+        """Close the connections that exceed a limit or have lost their key.
+
+        It does nothing if the last check was just before.
         """
         now_s = time.monotonic()
         if now_s - self._checked_at_s < self.pause_s or self._may_wait(now_s):
@@ -306,8 +305,9 @@ class ConnectionGuard:
                 self._close(fd)
 
     def _may_wait(self, now_s: float) -> bool:
-        """Whether a check of many connections can wait, because the process has hardly grown since
-        the last one.
+        """Whether a check of many connections can wait, as the process has hardly grown since.
+
+        The growth is counted from the last check.
         """
         if len(self._connections) * CONNECTION_S <= CHECK_S:
             return False
@@ -330,8 +330,10 @@ class ConnectionGuard:
         return CHECK_S
 
     def _close(self, fd: int) -> None:
-        """Close a connection. libzmq's events arrive late, so the descriptor may belong to another
-        connection or listener by now.
+        """Close a connection.
+
+        libzmq's events arrive late, so the descriptor may already belong to another connection or
+        listener.
         """
         connection = self._connections.get(fd)
         self.drop_connection(fd)
@@ -364,7 +366,7 @@ def memory_bytes() -> int:
 
 
 def _free_files() -> int:
-    """Number of connections that the limit of open files allows beside the files that are open now."""
+    """The number of connections that the limit of open files allows, beside those already open."""
     if sys.platform == "win32":
         return sys.maxsize  # sockets are no files there
     import resource

@@ -14,8 +14,9 @@ _ANY_PORT = 9
 
 
 def needs_ipv6(host: str) -> bool:
-    """Whether a connection to this host, given by number or name, must use IPv6. libzmq tries only
-    one of the two protocols.
+    """Whether a connection to this host, given by number or name, must use IPv6.
+
+    libzmq tries only one of the two protocols.
 
     IPv4 comes first, because a node that listens on 0.0.0.0 has no other. If a name is not known
     yet, this host's routes decide.

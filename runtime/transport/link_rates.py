@@ -75,8 +75,7 @@ class CellularRate(Config, kw_only=True, tag_field="kind", tag="cellular"):
 
 
 class TraceRate(Config, kw_only=True, tag_field="kind", tag="trace"):
-    """Replay of measured traces from a JSON-lines file, possibly .gz, with `t` in seconds and
-    `mbps` in Mbit/s per line.
+    """Replays a JSON-lines file (or .gz) of traces, each with `t` in seconds and `mbps` in Mbit/s.
 
     The seed selects one of the matching lines, and the start in it. Times must not decrease. Each
     rate holds until the next time. An episode plays the whole line, or one day of it, before it

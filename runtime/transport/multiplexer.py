@@ -40,8 +40,9 @@ from drlctl.runtime.transport.sockets import Context, Dealer, Endpoint, Poller, 
 log = logging.getLogger(__name__)
 
 MAX_SENDS = 2
-"""A request is sent again if the connection breaks, but only once, because the request may be what
-ends the device.
+"""A request is sent again if the connection breaks, but only once.
+
+The request itself may be what ends the device.
 """
 SILENCE_S = 120.0
 """If requests have failed for this time without any reply, a new connection replaces this one.
@@ -256,8 +257,9 @@ class Multiplexer:
                 )
 
     def _give_up(self, now_s: float) -> None:
-        """End the requests that could not be sent before their timeouts, and those that the device
-        has not ended.
+        """End the requests that are overdue.
+
+        These could not be sent before their timeouts, or the device has not ended them.
         """
         address = self._dealer.address
         for request in self._unsent:

@@ -1,5 +1,4 @@
-"""Estimates the rate of a link from many acknowledgements, with a Kalman filter on the time per
-byte.
+"""Estimates a link's rate from many acknowledgements, with a Kalman filter on the time per byte.
 
 A payload's sending time is the time until its acknowledgement, minus the mean round trip of pings.
 The jitter of these pings is the noise of that sample. So a sample of a slow link counts almost
@@ -30,8 +29,9 @@ Linux repeats a packet after at least 0.2 s.
 """
 PING_SMOOTHING = 1 / 16
 DRAINED_S = 0.02
-"""If twice a ping's round trip is this much below the mean, a buffer has drained, and the mean is
-reset.
+"""If twice a ping's round trip is this much below the mean, a buffer has drained.
+
+The mean is then reset.
 """
 SHORTEST_S = 1e-5
 """Shorter times are clock noise."""
@@ -47,8 +47,9 @@ class RateFilter:
     """Variance of the estimate, relative to the estimate's square."""
     sampled_at_s: float = 0.0
     doubted_bytes: float = 0.0
-    """Size of a payload that was much slower than expected, and that no other has confirmed or
-    refuted yet; else 0.
+    """The size of a payload that was much slower than expected, or 0 if there is none.
+
+    It stays until another payload confirms or refutes it.
     """
     round_trip_s: float = 0.0
     """Mean round trip of the pings that did not wait behind a payload."""
@@ -78,8 +79,9 @@ def add_ping(rate: RateFilter, round_trip_s: float) -> None:
 
 
 def estimate_noise_s(rate: RateFilter) -> float:
-    """The standard deviation of a round trip, which for a normal distribution is 1.25 mean
-    deviations.
+    """The standard deviation of a round trip.
+
+    For a normal distribution, that is 1.25 mean deviations.
     """
     return max(1.25 * rate.deviation_s, SHORTEST_S)
 

@@ -1,5 +1,6 @@
-"""A blocking connection to a node or a controller: it sends one request or query, and waits for the
-reply.
+"""A blocking connection to a node or a controller.
+
+It sends one request or query, and waits for the reply.
 
 multiplexer.py is the connection for the simultaneous requests of many threads.
 """
@@ -49,10 +50,10 @@ Ids of episodes (envs/live/system.py) never have it.
 
 
 def make_session_ids() -> itertools.count[int]:
-    """Request ids that other sessions do not use, except with a probability of 2^-27, because nodes
-    identify requests by them.
+    """Make request ids that other sessions do not use, except with a probability of 2^-27.
 
-    The low bits count from 0 as in episodes, because the jitter of emulated links depends on them.
+    Nodes identify requests by these ids. The low bits count from 0 as in episodes, because the
+    jitter of emulated links depends on them.
     """
     return itertools.count(
         1 << SESSION_ID_BITS
@@ -135,12 +136,10 @@ class Session:
         decision: Decision | None = None,
         **fields: Any,
     ) -> tuple[Outcome, list[np.ndarray]]:
-        """Send one request with these further `fields` of Submit, and wait for its outcome and
-        outputs.
+        """Send one request, and wait for its outcome and outputs.
 
-        Tensors have the manifest's order.
-
-        Raises PeerLost if the device does not answer within the deadline and one more second.
+        The tensors are in the manifest's order, and `fields` are further fields of Submit. Raises
+        PeerLost if the device does not answer within the deadline and one more second.
         """
         fields.setdefault("with_output", True)
         submit = Submit(

@@ -95,14 +95,13 @@ UNACKNOWLEDGED_MS = 30_000
 A watched one gets a shorter time (tcp.py).
 """
 HEARTBEAT_MS, HEARTBEAT_TIMEOUT_MS = 60_000, 120_000
-"""Time between libzmq's heartbeats, and the time without a reply after which the connection is
-closed.
+"""The time between libzmq's heartbeats, and how long a reply may take.
 
-A dealer then reconnects.
+Without a reply the connection is closed, and a dealer reconnects.
 
-Only a dealer that sends almost nothing may have them. libzmq 4.3.5 aborts if it sends or answers
-one on a broken connection whose queue is full (its issue 4364). Other dealers notice silence with
-`Dealer.look`.
+Only a dealer that sends almost nothing may have heartbeats. libzmq 4.3.5 aborts if it sends or
+answers one on a broken connection whose queue is full (its issue 4364). Other dealers notice
+silence with `Dealer.look`.
 """
 KEEPALIVE_S = 75
 """Silence after which the system probes a connection, and closes it if the other host is gone.
@@ -145,8 +144,10 @@ Larger parts than that buffer are received in the same way without it.
 Change = Literal["opened", "closed", "stopped", "other"]
 
 _NOW, _NOW_AND_MORE = int(zmq.NOBLOCK), int(zmq.NOBLOCK | zmq.SNDMORE)
-"""As integers, because pyzmq's multipart functions combine enumeration members for every frame,
-which takes longer than sending it.
+"""The flags for sending, as integers.
+
+pyzmq's multipart functions combine enumeration members for every frame, which takes longer than
+sending it.
 """
 _send_part: Callable[..., object] = zmq.backend.Socket.send
 """The compiled method, without the Python wrapper that only draft socket types need."""
@@ -201,8 +202,9 @@ def format_tcp_address(host: str, port: int, key: str = "") -> str:
 
 
 def is_wildcard(address: str) -> bool:
-    """Whether an address means all interfaces of the host that listens, so that others cannot
-    connect to it.
+    """Whether an address means all interfaces of the listening host.
+
+    Others cannot connect to such an address.
     """
     return parse_host(address) in {"0.0.0.0", "::", "*"}  # noqa: S104  # nothing is bound here
 
@@ -227,8 +229,9 @@ def _check_port(address: str) -> None:
 
 
 _numbers = itertools.count()
-"""Numbers for monitor names. pyzmq's default names come from the sockets, and libzmq frees a name
-only some time after a close.
+"""Numbers for the names of monitors.
+
+pyzmq's default names come from the sockets, and libzmq frees a name only some time after a close.
 """
 
 
@@ -544,14 +547,11 @@ class Dealer:
         return change
 
     def look(self, silence_s: float, at_s: float) -> bool:
-        """Whether the watched connection has moved since the last call, as in
-        `ConnectionProgress.look`.
+        """Whether the watched connection has moved since the last call.
 
-        Call it often.
-
-        It fits the connection's time limits to its round trips. If a message has had no reply for
-        `silence_s`, a new connection replaces this one, because a proxy or tunnel may acknowledge
-        data and not deliver them.
+        Call it often. It decides as `ConnectionProgress.look` does, and fits the connection's time
+        limits to its round trips. If a message has had no reply for `silence_s`, a new connection
+        replaces this one, because a proxy or tunnel may acknowledge data and not deliver them.
         """
         if self.monitor is None:
             return False
@@ -704,8 +704,7 @@ class Poller:
 
     @contextlib.contextmanager
     def watch(self, loop: AbstractEventLoop, on_ready: Callable[[], None]) -> Iterator[None]:
-        """During the block, let an event loop call `on_ready` when an endpoint may have become
-        readable.
+        """During the block, let an event loop call `on_ready` when an endpoint may be readable.
 
         ZeroMQ's descriptors are edge-triggered, and any use of a socket can consume the edge. So
         after using one, call `wait` until it returns nothing, before the loop sleeps.
@@ -774,8 +773,9 @@ def _open_socket(context: zmq.Context[zmq.Socket[bytes]], kind: int) -> zmq.Sock
 
 @contextlib.contextmanager
 def _reserve(address: str) -> Iterator[None]:
-    """Lock an ipc:// address while the block binds it, because libzmq removes any file with that
-    name.
+    """Lock an ipc:// address while the block binds it.
+
+    libzmq would remove any file with that name.
 
     A socket file without a listening process is replaced. Raises InvalidConfig if another process
     listens there, or for another file.

@@ -20,14 +20,16 @@ from collections.abc import Iterator
 from typing import NamedTuple
 
 HEARTBEAT_BYTES = 128
-"""Most bytes of libzmq's heartbeats between two looks at a connection. libzmq sends them even if
-the process hangs.
+"""The most bytes of libzmq's heartbeats between two looks at a connection.
+
+libzmq sends them even if the process hangs.
 """
 PACKET_HEADER_BYTES = 72
 """Header size of IPv6 and TCP with timestamps. Ethernet, IPv4 and TCP together have 66 bytes."""
 UNACKNOWLEDGED_S = 1.4
-"""Time after which a watched connection ends if the other host's system acknowledges nothing, plus
-ROUND_TRIPS.
+"""The time after which a watched connection ends if the other host acknowledges nothing.
+
+It is the host's system that acknowledges. ROUND_TRIPS round trips are added to the time.
 
 After an outage, a new connection is faster than TCP's exponential backoff. It also works if this
 host has a new address.
@@ -42,13 +44,12 @@ Source: Huang et al., MobiSys 2012.
 PAUSE_S = 4.0
 """Time without a message after which a radio may be asleep."""
 ROUND_TRIPS = 4
-"""Round trips by which time limits are longer, so that TCP can notice a lost packet and repeat it,
-twice.
+"""The round trips that are added to time limits.
+
+They let TCP notice a lost packet and repeat it, twice.
 """
 SLOWEST_BYTES_PER_S, LONGEST_TRANSFER_S = 16_000, 30.0
-"""Without the counters, a message is assumed to be under way for as long as it takes at this rate,
-up to this time.
-"""
+"""The rate that is assumed for a message without the counters, and the longest time for it."""
 _TCP_INFO, _TCP_INFO_FORMAT = 11, struct.Struct("=28xI36xI48xQQIII52xQQ8xI")
 """Option and format of Linux's `struct tcp_info`: the fields of `Traffic`.
 
@@ -117,10 +118,9 @@ class ConnectionProgress:
         self._new_bytes = 0
         """Bytes sent since the last call of `look`. The kernel may not have them yet."""
         self._question_end = 0
-        """The count of acknowledged bytes at which the first unanswered messages have reached the
-        other host.
+        """The count of acknowledged bytes at which the first unanswered messages have arrived.
 
-        It is 0 if there is none.
+        It is 0 if there are none.
         """
         self._waiting_since_s = math.inf
         """Time since which a question has had neither a reply nor progress.
@@ -149,8 +149,7 @@ class ConnectionProgress:
         self._waiting_since_s = math.inf
 
     def look(self, now: Traffic, at_s: float) -> bool:
-        """Whether data have moved since the last call, which explains why the peer has not answered
-        yet.
+        """Whether data have moved since the last call, which would explain a missing reply.
 
         Three things count: the oldest unanswered message is still being sent, a reply arrives in
         parts, or TCP recovers a lost packet. Later messages do not count, because the kernel
@@ -199,9 +198,7 @@ class ConnectionProgress:
         )
 
     def is_silent(self, limit_s: float, at_s: float) -> bool:
-        """Whether a sent message has had neither a reply nor progress for `limit_s` plus a few
-        round trips.
-        """
+        """Whether a message has had no reply or progress for `limit_s` and a few round trips."""
         return (
             at_s - self._waiting_since_s
             > limit_s + self._traffic.allowance_s + self._unseen_transfer_s
@@ -238,8 +235,9 @@ def _read_info(fd: int, layout: struct.Struct) -> tuple[int, ...]:
 
 
 def find_peer(fd: int, port: int) -> tuple[str, int]:
-    """The host and port at the other end of a TCP connection to this local port; ("", 0) if the
-    descriptor is anything else.
+    """The host and port at the other end of a TCP connection to this local port.
+
+    It is ("", 0) if the descriptor is anything else.
     """
     with contextlib.suppress(OSError), _borrow(fd) as connection:
         if connection.getsockname()[1:2] == (port,):

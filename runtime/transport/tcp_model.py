@@ -36,8 +36,9 @@ The window halves in each such time without a message, so that frequent
 heartbeats keep it open. Sources: RFC 2861, 2000, section 3; benchmarks/network/tcp.py.
 """
 WINDOW_UNDER_LOSS = 0.93
-"""The mean window in packets is this over the root of the loss, with random loss and delayed
-acknowledgements.
+"""The mean window in packets is this number divided by the square root of the loss.
+
+That holds for random loss and delayed acknowledgements.
 
 Source: Mathis et al., Computer Communication Review 27(3), 1997.
 """
@@ -87,8 +88,9 @@ class Line:
     """Arrival time of the last message that skipped the queue."""
     window_bytes: float = WARM_WINDOW_BYTES
     slow_until_s: float = -math.inf
-    """When the sender learns of the arrival of the last payload that takes longer than the time
-    between two heartbeats.
+    """When the sender learns that the last slow payload has arrived.
+
+    A payload is slow if it takes longer than the time between two heartbeats.
     """
 
 
@@ -190,11 +192,10 @@ def send_control(line: Line, trace: RateTrace, rates: Sequence[float], at_s: flo
 
 
 def send_past_queue(line: Line, trace: RateTrace, at_s: float) -> float:
-    """Send a message without a payload on the way down, where it skips the queue, and return when
-    it arrives.
+    """Send a message without a payload downstream, and return when it arrives.
 
-    On a real link, the kernel shows the receiver that a large reply is arriving. A model at the
-    sender cannot do that.
+    It skips the queue. On a real link, the kernel shows the receiver that a large reply is
+    arriving. A model at the sender cannot do that.
     """
     _shrink_window(line, at_s)
     jitter_s = line.jitter_s * hash_to_fraction(trace.salt, _make_time_key(trace, at_s))
@@ -206,8 +207,9 @@ def send_past_queue(line: Line, trace: RateTrace, at_s: float) -> float:
 def is_moving(
     line: Line, trace: RateTrace, rates: Sequence[float], silence_s: float, at_s: float
 ) -> bool:
-    """Whether the sender's kernel would show that a slow payload moves, by at least one packet
-    within `silence_s` (tcp.py).
+    """Whether the sender's kernel would show that a slow payload moves (see tcp.py).
+
+    It must move by at least one packet within `silence_s`.
     """
     return (
         at_s <= line.slow_until_s
@@ -216,8 +218,9 @@ def is_moving(
 
 
 def hash_to_fraction(salt: int, key: int) -> float:
-    """A number that is uniform in [0, 1): a hash of 32 bits, whose products fit into the integers
-    of compiled code.
+    """A number that is uniform in [0, 1).
+
+    It is a hash of 32 bits, whose products fit into the integers of compiled code.
     """
     value = (salt + (key & 0x3FFFFFFF) * 0x9E3779B1) & _MASK
     value = ((value ^ (value >> 16)) * 0x45D9F3B) & _MASK

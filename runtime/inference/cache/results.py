@@ -107,8 +107,9 @@ class ResultCache:
         """
 
     def lookup(self, question: Question, key: Fingerprint, at_s: float) -> Hit | None:
-        """The prediction for an equal input, else for the most similar one within the bound, else
-        None.
+        """Find the prediction for an equal input, or the most similar one within the bound.
+
+        Returns None if there is neither.
         """
         self._expire(at_s)
         hit = self._use_entry((question, key.digest), "exact") or self._find_similar(
@@ -200,8 +201,9 @@ class ResultCache:
 
 
 def count_entry_bytes(question: Question, key: Fingerprint, tensors: Sequence[np.ndarray]) -> int:
-    """Size of an entry in the budget: its prediction, key, sketch with the index's capacity, and
-    Python objects.
+    """The size with which an entry counts against the budget.
+
+    It covers the prediction, the key, the sketch with the index's capacity, and Python objects.
     """
     sketch_bytes = SKETCH_ROOM * len(key.sketch or b"")
     response_bytes = sum(tensor.nbytes + TENSOR_OVERHEAD_BYTES for tensor in tensors)

@@ -47,8 +47,9 @@ def describe(manifest: Manifest) -> list[Setting]:
 
 
 def describe_assumptions(manifest: Manifest) -> Iterator[str]:
-    """Lines with the settings that neither the user nor the model's maker gave, and how to correct
-    them.
+    """Yield lines with the settings that had to be assumed, and with how to correct them.
+
+    These are the settings that neither the user nor the model's maker gave.
     """
     if assumed := [
         f"  {setting.option:16} {setting.value}"

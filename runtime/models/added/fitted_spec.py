@@ -24,8 +24,11 @@ This is its entry for the class names of a fitted model.
 
 
 def check_fittable(spec: ModelSpec) -> None:
-    """Raise InvalidModel for an ONNX file, and InvalidDataset if the data that calibrate the
-    model's variants are gone.
+    """Raise an error unless the model can be built with newly trained weights.
+
+    Raises:
+        InvalidModel: The model is an ONNX file.
+        InvalidDataset: The data that calibrate the model's variants are gone.
     """
     if spec.factory is None:
         raise InvalidModel(

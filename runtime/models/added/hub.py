@@ -92,10 +92,13 @@ def parse_target(target: str) -> re.Match[str]:
 
 
 def fetch(target: str) -> Fetched:
-    """Download the ONNX file that the target names, else the repository's safetensors, else its
-    only ONNX file.
+    """Download a model from the hub.
 
-    Raises UnknownModel, InvalidModel if there is nothing that drlctl can load, and like `download`.
+    The first choice is the ONNX file that the target names, then the repository's safetensors, and
+    then its only ONNX file.
+
+    Raises UnknownModel, InvalidModel if there is nothing that drlctl can load, and the errors of
+    `download`.
     """
     parts = parse_target(target)
     repository = parts["repository"]

@@ -1,5 +1,6 @@
-"""The networks of timm and transformers without their weights, for nodes that get the weights from
-a training job.
+"""The networks of timm and transformers without weights, for the nodes of a training job.
+
+The nodes get the weights from the job.
 
 A job chooses the arguments, so these factories open no file, and refuse every setting that can name
 code or a download.
@@ -21,14 +22,16 @@ _FETCHES = re.compile(
     r'"(auto_map|quantization_config|\w*_implementation\w*|\w*backbone\w*|\w*timm\w*|model_args|\w*path)":'
     r' (?!null|false|"")'
 )
-"""Matches configuration keys that can make transformers load files or code, unless their value is
-null, false or empty.
+"""Matches the configuration keys that can make transformers load files or code.
+
+A key does not match if its value is null, false or empty.
 """
 
 
 def read_architecture(folder: Path) -> tuple[str, dict[str, Any]]:
-    """The factory and the arguments that make the network of a model from the hub, whose
-    configuration is in this folder.
+    """The factory and the arguments that make the network of a model from the hub.
+
+    `folder` holds the model's configuration.
     """
     config = read_config(folder)
     if "pretrained_cfg" in config:

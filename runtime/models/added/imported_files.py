@@ -1,5 +1,6 @@
-"""A user's files in a specification: the path and hash of the data, and copies of weights, ONNX
-files and examples.
+"""Records a user's files in a specification.
+
+It gets the path and hash of the data, and copies of weights, ONNX files and examples.
 """
 
 from __future__ import annotations
@@ -19,10 +20,10 @@ from drlctl.runtime.storage.files import get_models_dir, write_atomically
 
 
 def apply_options(spec: ModelSpec, options: ModelOptions, default_name: str) -> ModelSpec:
-    """Apply the options that `add` and `build` share to a network's specification: name, variants,
-    data and weights.
+    """Apply the options that `add` and `build` share to a network's specification.
 
-    Raises InvalidDataset, InvalidModel and InvalidConfig.
+    These are the name, the variants, the data and the weights. Raises InvalidDataset, InvalidModel
+    and InvalidConfig.
     """
     source = options.data or options.unlabelled or None
     data_sha256 = None

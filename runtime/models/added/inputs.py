@@ -1,5 +1,4 @@
-"""The inputs of a user's network: their types, the shapes of a typical request, and the
-preprocessing of images.
+"""The inputs of a user's network: their types, typical shapes, and image preprocessing.
 
 `own` is the type that the network itself declares for an input. None in its shape is a variable
 axis, and the shape None is unknown. `options` are those of `drlctl models add`. The preprocessing
@@ -50,11 +49,10 @@ Source: the example programs of their makers.
 def infer_module_inputs(
     arrays: Mapping[str, np.ndarray], options: ModelOptions, image: tuple[int, int] | None
 ) -> list[TensorType]:
-    """The inputs of a PyTorch module, with the shapes of the arrays, of the options, or of an
-    image's size.
+    """Infer the inputs of a PyTorch module.
 
-    Raises InvalidConfig if no shape is known, and InvalidDataset for arrays that messages cannot
-    carry.
+    Their shapes come from the arrays, the options, or an image's size. Raises InvalidConfig if no
+    shape is known, and InvalidDataset for arrays that messages cannot carry.
     """
     if arrays:
         return [
@@ -132,8 +130,9 @@ def can_take_sounds(inputs: Sequence[TensorSpec]) -> bool:
 
 
 def mark_channel_axis(own: TensorType, shape: Sequence[int]) -> TensorType:
-    """The input's type, with the number of channels filled in if only `shape`, from --input, shows
-    that they come last.
+    """Fill in the input's number of channels, if only `shape` shows that they come last.
+
+    `shape` comes from --input.
     """
     declared = own.shape or (None,) * 4
     if (
@@ -146,8 +145,9 @@ def mark_channel_axis(own: TensorType, shape: Sequence[int]) -> TensorType:
 
 
 def can_take_images(types: Sequence[TensorType]) -> bool:
-    """Whether a network has one input that may be an image, [1, C, H, W] or [1, H, W, C] with 1 or
-    3 channels.
+    """Whether a network has a single input, which may be an image.
+
+    An image is [1, C, H, W] or [1, H, W, C], with 1 or 3 channels.
     """
     first, *further = types
     shape = first.shape or (None,) * 4
@@ -162,7 +162,7 @@ def can_take_images(types: Sequence[TensorType]) -> bool:
 
 
 def has_three_channels(own: TensorType) -> bool:
-    """Whether an input is declared like [N, 3, H, W] or [N, H, W, 3], which suggests colour images."""
+    """Whether an input is declared like a colour image, [N, 3, H, W] or [N, H, W, 3]."""
     return 3 in (own.shape or ())[1::2]
 
 

@@ -162,8 +162,10 @@ def _infer_kind(given: Settings, known: Settings, seen: TrialRun) -> Source:
 
 
 def _find_scores_name(known: Settings, seen: TrialRun) -> str | None:
-    """The output that is named, or else the only one that can have a score for each class, or else
-    the only single score.
+    """Find the name of the output with the scores of the classes.
+
+    The first choice is the output that the settings name, then the only one that can have a score
+    for each class, and then the only single score.
     """
     names = [known.output] if known.output else list(seen.outputs)
     # The lookup uses `_find_index`, because that reports an unknown name.
@@ -183,8 +185,7 @@ def _is_row(tensor: np.ndarray) -> bool:
 
 
 def _interpret_scores(sources: list[Source], seen: TrialRun) -> tuple[list[Source], Reading]:
-    """Find the output with the scores of the classes, and whether these are logits or
-    probabilities.
+    """Find the output with the class scores, and whether they are logits or probabilities.
 
     `sources[0]` has the options.
     """

@@ -1,6 +1,4 @@
-"""Describes another network, which becomes a variant of the model that is being added
-(`--variant NAME=MODEL`).
-"""
+"""Describes another network that becomes a variant of the added model (`--variant NAME=MODEL`)."""
 
 from __future__ import annotations
 

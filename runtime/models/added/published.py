@@ -1,5 +1,6 @@
-"""Settings that a model's maker has published: in the configuration files of transformers and timm,
-or in the metadata of an ONNX file.
+"""Reads the settings that a model's maker has published.
+
+They are in the configuration files of transformers and timm, or in the metadata of an ONNX file.
 
 The settings describe a model's preprocessing and the meaning of its outputs. A `Source` is some
 settings with a label of their origin, which the user sees. Of two sources with the same setting,
@@ -48,8 +49,7 @@ Share = Annotated[float, Meta(ge=0.01, le=2)]
 
 
 def read_published_settings(folder: Path | None, metadata: Mapping[str, str]) -> list[Source]:
-    """The settings in the metadata of an ONNX file and in a model's folder, the most specific
-    first.
+    """Read the settings in an ONNX file's metadata and a model's folder, most specific first.
 
     Raises InvalidModel for a value of the wrong type. A `config.json` of another program is
     ignored.
@@ -247,7 +247,7 @@ def _read_preprocessor(path: Path, model_type: str) -> list[Source]:
 
 
 def _infer_geometry(processor: _Processor, kind: str) -> tuple[Settings, bool]:
-    """The settings for resizing and cropping, and whether they give exactly the processor's image."""
+    """The settings for resizing and cropping, and whether they exactly reproduce the processor."""
     if not processor.do_resize or processor.size is None:
         return Settings(), False
     # A single number is the shorter side if the processor's default is one too. Those defaults are
@@ -541,10 +541,9 @@ def _read_timm(config: _Timm) -> list[Source]:
 
 
 def _find_imagenet_names(config: _Timm) -> tuple[str, ...] | None:
-    """The names that timm has for a network whose tag ends with a part of ImageNet, such as
-    "a1_in1k".
+    """The class names that timm has for a network that was trained on a part of ImageNet.
 
-    None without timm.
+    Such a network's tag ends with that part, as "a1_in1k" does. Returns None without timm.
     """
     if not re.search(r"in\d+k(_\d+)?$", config.pretrained_cfg.tag or ""):
         return None
@@ -594,8 +593,10 @@ def _find_class_names(metadata: Mapping[str, str]) -> list[Source]:
 
 
 def _parse_names(text: str) -> list[str] | dict[int, str]:
-    """Names on lines or between commas, or in JSON or Python: a list, a map from numbers, or a map
-    to numbers.
+    """Parse the names of classes.
+
+    They are on separate lines, between commas, or in JSON or Python. The latter may be a list, a
+    map from numbers, or a map to numbers.
     """
     for separator in "\n,":
         if separator in text and text[0] not in "[({'\"":

@@ -1,5 +1,6 @@
-"""The name and the fingerprint of an ONNX file or a hub model, by which a command finds the model
-that was prepared from it.
+"""The name and the fingerprint of an ONNX file or a hub model.
+
+A command uses them to find the model that was prepared from that source.
 """
 
 from __future__ import annotations
@@ -17,7 +18,7 @@ from drlctl.runtime.models.spec.zoo import ZOO, make_valid_name
 
 
 def is_source(target: str) -> bool:
-    """Whether the target is a file or a hub model, as opposed to the name of a model or a factory."""
+    """Whether the target is a file or a hub model, rather than the name of a model or factory."""
     return target.startswith(hub.SCHEME) or ("." in target and os.path.isfile(target))
 
 
@@ -31,9 +32,7 @@ def name_source(target: str) -> str:
 
 
 def name_target(target: str, options: ModelOptions) -> str:
-    """The default name of any network that can be added: a source, an architecture of the zoo, or a
-    factory.
-    """
+    """The default name of a network that is added from a source, the zoo, or a factory."""
     if target.startswith(hub.SCHEME) or os.path.isfile(target):
         return name_source(target)
     if target in ZOO:
@@ -45,8 +44,9 @@ def name_target(target: str, options: ModelOptions) -> str:
 
 
 def locate_source(target: str) -> str:
-    """What all versions of a network have in common: its absolute path, its place on the hub, or
-    its factory.
+    """The location that all versions of a network have in common.
+
+    It is the network's absolute path, its place on the hub, or its factory.
     """
     if target.startswith(hub.SCHEME):
         parts = hub.parse_target(target)

@@ -1,5 +1,6 @@
-"""The specification of a user's trained network, from the options, from what its maker has
-published, and from one run.
+"""Makes the specification of a user's trained network.
+
+It draws on the options, on what the network's maker has published, and on one run.
 
 `drlctl models add` calls `add_spec`, and builds the model from the result. The steps are:
     1. Find the network, and the settings that its maker has published (published.py).
@@ -85,8 +86,9 @@ from drlctl.runtime.transport.codecs.raw import format_specs, make_tensor_spec
 FINE_TUNING_RATE = 1e-3
 """Peak learning rate for a network that is trained already."""
 RESOLUTIONS, SIDE_STEP = (5 / 7, 4 / 7, 3 / 7), 32
-"""The sides of lower resolutions relative to the model's, and the multiple to which they are
-rounded, which is most networks' stride.
+"""The sides of lower resolutions, relative to the model's.
+
+They are rounded to a multiple of SIDE_STEP, which is the stride of most networks.
 """
 HUB_FACTORY = f"{hub.__name__}:network"
 MIN_INT8_LAYERS, LARGE_MATRIX = 2, 1 << 16
@@ -107,10 +109,9 @@ _MEANING = (
 
 
 class _Network(NamedTuple):
-    """A user's network: an ONNX model, or a factory, which is a function that makes a PyTorch
-    module.
+    """A user's network, which is an ONNX model or a factory.
 
-    `model` is None for a factory.
+    A factory is a function that makes a PyTorch module. For it, `model` is None.
     """
 
     published: list[Source]
@@ -134,9 +135,7 @@ class _Data(NamedTuple):
 
 
 class _Inputs(NamedTuple):
-    """A specification with its inputs, the settings that follow from them, and the tensors of one
-    request.
-    """
+    """A specification with its inputs, the settings that they imply, and one request's tensors."""
 
     spec: ModelSpec
     sources: list[Source]
@@ -144,14 +143,21 @@ class _Inputs(NamedTuple):
 
 
 def add_spec(target: str, options: ModelOptions, named: ModelOptions | None = None) -> ModelSpec:
-    """The specification of a trained network: an ONNX file, `package.module:factory`, or
-    `hf://OWNER/NAME`.
+    """Make the specification of a trained network.
 
-    Files of weights, graphs and examples are copied.
-    `named`: the options that the user has just given, if others are remembered. Only these must
-    have an effect.
-    Raises InvalidModel for the network, InvalidDataset for the data, InvalidConfig for the options,
-    and like `hub.fetch`.
+    Files of weights, graphs and examples are copied. For a hub model, it also raises the errors of
+    `hub.fetch`.
+
+    Args:
+        target: An ONNX file, `package.module:factory`, or `hf://OWNER/NAME`.
+        options: The options of `drlctl models add`.
+        named: The options that the user has just given, if others are remembered. Only these must
+            have an effect.
+
+    Raises:
+        InvalidModel: The network cannot be used.
+        InvalidDataset: The data cannot be used.
+        InvalidConfig: The options are invalid.
     """
     if sum(map(bool, (options.data, options.unlabelled, options.example))) > 1:
         raise InvalidConfig(
@@ -399,8 +405,10 @@ def _tokenize_samples(options: ModelOptions, model: texts.TextModel | None) -> M
 
 
 def _add_tokenizer(spec: ModelSpec, model: texts.TextModel) -> ModelSpec:
-    """Raises InvalidDataset if the examples lack an input, for which the export would silently use
-    a default.
+    """Add the model's tokenizer to the specification, if the network's inputs are tokens.
+
+    Raises InvalidDataset if the examples lack an input, for which the export would silently use a
+    default.
     """
     names = [own.name for own in model.inputs]
     if len(spec.own_inputs) == len(names) == 1:  # a module's only input has no name yet
@@ -494,9 +502,7 @@ def _adapt_to_sounds_or_tensors(
 
 
 def _add_typical(spec: ModelSpec, inputs: list[TensorSpec], sources: list[Source]) -> _Inputs:
-    """The specification with the input shapes of a typical request, and a random request of these
-    shapes.
-    """
+    """Add the input shapes of a typical request, and draw a random request of these shapes."""
     first_name = spec.own_inputs[0].name
     spec = replace(
         spec,
@@ -673,8 +679,9 @@ def _try_network(
 def _infer_folder_classes(
     spec: ModelSpec, data: _Data, sources: list[Source], trial_run: TrialRun, reading: Reading
 ) -> list[Source]:
-    """The names of the outputs that are assumed for labelled folders, unless the user or the maker
-    has given names.
+    """Infer the names of the outputs from labelled folders.
+
+    They are assumed only if neither the user nor the maker has given names.
 
     Folders with numbers as names stand for the outputs with these numbers. Others are the outputs
     in alphabetical order.
@@ -708,16 +715,15 @@ def _infer_folder_classes(
 
 
 def _are_names(classes: Sequence[str] | None) -> bool:
-    """Whether the classes have real names, and not only the numbers that converters write when they
-    know no names.
+    """Whether the classes have real names.
+
+    Converters write mere numbers when they know no names.
     """
     return not all(map(str.isdecimal, classes or ()))
 
 
 def _add_resolutions(spec: ModelSpec) -> ModelSpec:
-    """The specification with lower resolutions of its last variant, if it has images to test them
-    on.
-    """
+    """Add lower resolutions of the last variant, if there are images to test them on."""
     if (
         spec.images is None
         or spec.dataset is None

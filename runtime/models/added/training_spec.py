@@ -25,16 +25,18 @@ from drlctl.runtime.models.spec.zoo import IMAGES, SMALL_BATCH, TRANSFER, ZOO, F
 MANY = 10_000
 """With fewer training images, the batch size is at most SMALL_BATCH."""
 PRETRAINED_FRAME = 8 / 7
-"""Shorter side of an image before the crop, relative to the input's: 256 pixels of 224, as in the
-training of most pretrained networks.
+"""The shorter side of an image before the crop, relative to the input's.
+
+That is 256 pixels for 224, as in the training of most pretrained networks.
 """
 IMAGE = TensorSpec(shape=(1, 3, 224, 224), dtype="float32")
 """Default input of a factory's network."""
 
 
 def make_spec(target: str, options: ModelOptions) -> ModelSpec:
-    """The specification of `target`, a model of the zoo or `package.module:factory`, for the data
-    set `options.data`.
+    """Make the specification for training `target` on the data set `options.data`.
+
+    `target` is a model of the zoo, or `package.module:factory`.
 
     The factory is called with `channels`, `size` and `num_classes` if it has these parameters. A
     user's network gets floats [N, C, H, W] in 0..1. With `options.weights` it is pretrained, and

@@ -1,3 +1,4 @@
-"""The steps from a specification to a model's folder: cut, convert, compare with the untouched
-model, and measure.
+"""The steps from a specification to a model's folder.
+
+The model is cut, converted, compared with the untouched model, and measured.
 """

@@ -44,8 +44,9 @@ RELATIVE_LAYOUTS = ("detr", "rt-detr", "ssd", "tensorflow")
 def lower_resolution(
     graph: StagedGraph, manifest: Manifest, side: int, examples: Examples
 ) -> tuple[StagedGraph, VariantInput]:
-    """The graph with the same weights, cuts and exits, for images whose longer side has this
-    length.
+    """Adapt the graph to images whose longer side has the length `side`.
+
+    Its weights, cuts and exits stay the same.
     """
     if manifest.images is None or not manifest.own_inputs:
         raise InvalidModel("the model is not an added network for images")
@@ -157,8 +158,9 @@ def _prepare_example(
 def _restore_coordinates(
     model: onnx.ModelProto, manifest: Manifest, preprocessing: VariantInput
 ) -> None:
-    """Scale a detector's boxes to the full model's input, and add empty candidates until there are
-    as many.
+    """Scale a detector's boxes to the full model's input.
+
+    Empty candidates are added until there are as many as the full model has.
     """
     layout = manifest.reading.boxes
     if (

@@ -17,11 +17,11 @@ from drlctl.runtime.models.graph.untouched import Untouched, wrap_onnx_model
 
 
 def check_lengths(model: onnx.ModelProto, module: Untouched, example: Tensors) -> None:
-    """Raise InvalidModel unless graph and module give the same prediction, or both fail, for other
-    lengths than the example's [1, T].
+    """Check that graph and module agree on inputs of other lengths than the example's [1, T].
 
-    These are the shortest, some near T, and the first behind each limit below 10,000 that the
-    exporter has noted, as in `VR[2, 512]`.
+    Raises InvalidModel unless they give the same prediction, or both fail. The lengths are the
+    shortest ones, some near T, and the first beyond each limit below 10,000 that the exporter has
+    noted, as in `VR[2, 512]`.
     """
     graph = wrap_onnx_model(model)
     shape = example[0].shape

@@ -1,5 +1,7 @@
-"""Write a model's folder: cut its graphs, quantise them, compare them with the untouched model, and
-measure them.
+"""Writes a model's folder.
+
+It cuts the model's graphs, quantises them, compares them with the untouched model, and measures
+them.
 
 The untouched model is the network before any cut or conversion, and its predictions are the
 reference. from_onnx.py and from_torch.py make the graphs, and call `write_model`. Only
@@ -87,14 +89,13 @@ class Original(NamedTuple):
     """A model before it is cut."""
 
     forms: dict[str, Exported]
-    """Form of the network, such as "dense" or "pruned" (runtime/models/spec/variant_names.py) ->
-    its graph.
+    """The graph of each form of the network, such as "dense" or "pruned".
+
+    See runtime/models/spec/variant_names.py.
     """
     untouched: Untouched
     convert: Callable[[Tensors], Tensors]
-    """Converts the tensors of a request to the inputs of the model's graphs, and of the untouched
-    model.
-    """
+    """Converts a request's tensors to the inputs of the graphs and of the untouched model."""
 
     def answer(self, inputs: Tensors) -> list[np.ndarray]:
         """The untouched model's outputs for the tensors of a request."""
@@ -245,8 +246,9 @@ def _drop_useless_resolutions(
 
 
 def make_converter(spec: ModelSpec) -> Callable[[Tensors], Tensors]:
-    """The function from the tensors of a request to the inputs of the model's graphs, and of the
-    untouched model.
+    """Make the function that converts a request's tensors to the inputs of the model's graphs.
+
+    The untouched model takes the same inputs.
     """
     if spec.is_untouched:
         return OwnInputs(spec).convert
@@ -493,8 +495,9 @@ def _format_reason(exc: Exception) -> str:
 
 
 def _make_cases(spec: ModelSpec, original: Original, examples: Examples) -> list[Case]:
-    """Requests with the untouched model's predictions; none if it answers the same request
-    differently.
+    """Make requests with the untouched model's predictions.
+
+    There are none if the model gives different predictions for the same request.
     """
     requests = [examples.inputs(index) for index in range(min(NUM_COMPARED, len(examples.labels)))]
     predictions = [original.answer(inputs) for inputs in requests]
@@ -507,8 +510,9 @@ def _make_cases(spec: ModelSpec, original: Original, examples: Examples) -> list
 
 
 def _make_doubled_cases(spec: ModelSpec, original: Original, request: Tensors) -> list[Case]:
-    """A case whose variable axes have twice the length, if there are some and the untouched model
-    takes it.
+    """Make a case whose variable axes have twice the length.
+
+    There is none if no axis is variable, or if the untouched model does not take the case.
     """
     inputs = request if spec.images is None else original.convert(request)
     doubled = []

@@ -1,5 +1,6 @@
-"""Writes the variants of a model, and compares each with the untouched model, which is the network
-before any cut or conversion.
+"""Writes the variants of a model, and compares each with the untouched model.
+
+The untouched model is the network before any cut or conversion.
 
 A variant is one version of the model's graph: the exact one, or a lossy one such as int8. A cut is
 a place where one node can hand the computation to the next. The comparison (comparison.py) gives a
@@ -39,9 +40,10 @@ from drlctl.runtime.transport.codecs.raw import make_tensor_spec
 EXACT = "fp32"
 """The variant that must answer like the untouched model."""
 LOSSY_FACTOR, LOSSY_TOLERANCE = 3.0, 0.1
-"""At a cut, another variant may differ from the untouched model this many times as much as without
-one, plus this relative difference. Its cuts change where values are rounded, so they cannot be
-exact.
+"""How much a variant other than the exact one may differ from the untouched model at a cut.
+
+It may differ LOSSY_FACTOR times as much as without a cut, plus the relative difference
+LOSSY_TOLERANCE. Its cuts change where values are rounded, so they cannot be exact.
 """
 
 
@@ -63,15 +65,12 @@ class CheckedVariants:
     """Largest relative difference of the exact variant."""
     written: dict[str, WrittenVariant] = field(default_factory=dict)
     notes: list[str] = field(default_factory=list)
-    """Notes for the user on the cuts, exits, variants or batching that the model has or lacks, and
-    why.
-    """
+    """Notes for the user on why the model has or lacks cuts, exits, variants or batching."""
 
     def add_exact(self, graph: StagedGraph) -> StagedGraph:
-        """Write the exact variant, and return its graph without the cuts that change the
-        prediction.
+        """Write the exact variant, and return its graph without cuts that change the prediction.
 
-        Raises InvalidModel if it differs also without cuts, or if no cut remains.
+        Raises InvalidModel if the prediction differs even without cuts, or if no cut remains.
         """
         num_stages = graph.num_stages
         while True:
@@ -140,8 +139,9 @@ class CheckedVariants:
     def add_resolution(
         self, name: str, base: str, graph: StagedGraph, preprocessing: VariantInput
     ) -> None:
-        """Write the variant `base`, whose graph has been checked at every cut, at another
-        resolution.
+        """Write the variant `base` at another resolution.
+
+        The graph of `base` has already been checked at every cut.
         """
         written = write_segments(graph, self.inputs, self.directory, name, self.written[base].info)
         self._add_adapted(name, written, graph.model, preprocessing)

@@ -65,8 +65,7 @@ def compare(engine: Engine, variant: str, cases: Sequence[Case]) -> dict[int, De
 def _compare_routes(
     engine: Engine, variant: str, inputs: Tensors, exit: int, expected: Tensors, *, with_pairs: bool
 ) -> Iterator[tuple[int, Deviation]]:
-    """For each way to split the path to an exit: its last cut, and the difference of its
-    prediction.
+    """Yield the last cut and the prediction's deviation for each split of the path to an exit.
 
     A pair of cuts is left out if its first cut alone changes the prediction.
     """

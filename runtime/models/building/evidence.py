@@ -1,5 +1,6 @@
-"""Measures how often each lossy choice agrees with the full model, on the examples that no
-calibration has seen.
+"""Measures how often each lossy choice agrees with the full model.
+
+It uses the examples that no calibration has seen.
 
 The choices are each variant with each exit, and with each codec for images. Codecs for tensors are
 measured on the full variant only. No other combination is ever offered.
@@ -53,8 +54,9 @@ TENSOR_CODECS = ("fp16", "int8")
 They are tested at all cuts at once, although a request passes at most two.
 """
 IMAGE_SHARE, TENSOR_SHARE, MIN_FOR_CODECS = 0.5, 0.2, 16
-"""Each test of a codec runs the full model, so codecs get only these shares of the examples, but at
-least this number.
+"""The shares of the examples on which codecs are tested, and the minimum number of examples.
+
+Codecs get only a share, because each test of a codec runs the full model.
 """
 NUM_FOR_ESTIMATE = 100
 """Number of examples for testing a codec that the build has not tested."""
@@ -205,8 +207,9 @@ def collect_evidence(
 
 
 def estimate_changed_share(engine: Engine, examples: Examples, codec: str) -> float:
-    """The share of the full model's predictions that a lossy codec changes: from the manifest's
-    evidence, or else from a test now.
+    """Estimate the share of the full model's predictions that a lossy codec changes.
+
+    The estimate comes from the manifest's evidence, or else from a new test.
 
     Few examples cannot show that a codec is harmless. So it counts as changing one prediction more
     (Laplace's rule of succession).

@@ -177,7 +177,7 @@ class ExitFitter:
         examples: Examples,
         preprocessing: VariantInput | None,
     ) -> list[np.ndarray]:
-        """The logits of a graph's last exit [N, classes], and then its features [N, F] at each cut."""
+        """The logits of a graph's last exit [N, classes], then its features [N, F] at each cut."""
         model = deepcopy(graph.model)
         pooled = [_append_pooling(model, graph, cut) for cut in cuts]
         model.graph.output.extend(onnx.ValueInfoProto(name=name) for name in pooled)
@@ -251,10 +251,9 @@ def _find_features(graph: StagedGraph, cut: int) -> tuple[str, tuple[int, ...]] 
 
 
 def _append_pooling(model: onnx.ModelProto, graph: StagedGraph, cut: int) -> str:
-    """Append nodes that reduce a cut's features to float32 [N, F], and return the name of their
-    output.
+    """Append nodes that reduce a cut's features to float32 [N, F].
 
-    Flat features stay as they are.
+    Flat features stay as they are. Returns the name of the nodes' output.
     """
     found = _find_features(graph, cut)
     if found is None:

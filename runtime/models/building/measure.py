@@ -1,5 +1,6 @@
-"""Measurements of a built model: times, accuracies, agreement with the full model, and the
-thresholds of early exits.
+"""Measures a built model: its times, accuracies, agreement, and early-exit thresholds.
+
+Agreement is measured against the full model.
 
 A build calls `measure` when the model's files are written. It runs each variant, such as fp32 or
 int8, and completes the manifest. A network is a chain of stages, and an exit is a place where a
@@ -151,11 +152,11 @@ def _add_measurements(
 def _measure_reference_times(
     engine: Engine, given: Sequence[np.ndarray]
 ) -> dict[str, tuple[tuple[float, ...], tuple[float, ...]]]:
-    """Variant -> (seconds of each stage, seconds of each head), by which emulated tiers are slowed
-    down: medians of several rounds.
+    """Measure the seconds of each stage and of each head, for each variant.
 
-    Each round runs all segments, so that other load on the host affects all of them equally. Within
-    a round the fastest of several runs counts, which other processes disturbed least.
+    Emulated tiers are slowed down by these times, which are the medians of several rounds. Each
+    round runs all segments, so that other load on the host affects all of them equally. Within a
+    round the fastest of several runs counts, which other processes disturbed least.
     """
     manifest = engine.manifest
     # (variant, start, stop, exit): each stage alone, and each head alone.
@@ -196,11 +197,10 @@ def _time_fastest_s(work: Callable[[], object]) -> float:
 def _find_parameters(
     engine: Engine, variant: str, inputs: Sequence[np.ndarray]
 ) -> dict[str, tuple[int | float, ...]]:
-    """The values of sizes and settings at the cuts of a user's network, for
-    `VariantInfo.parameters`.
+    """Find the values of sizes and settings at the cuts of a user's network.
 
     These are small tensors that have no batch axis, or that hold integers. Texts are recorded as
-    empty.
+    empty. The result is for `VariantInfo.parameters`.
     """
     manifest = engine.manifest
     found: dict[str, tuple[int | float, ...]] = {}
@@ -222,10 +222,10 @@ def _find_parameters(
 
 
 def _time_decoding(manifest: Manifest, examples: Examples) -> ImageInput | None:
-    """The manifest's image input with the time to decode a file: a line through the shortest times
-    of some files.
+    """Add the time to decode a file to the manifest's image input.
 
-    Without files among the examples, it is measured on the same images as JPEG files.
+    The time is a line through the shortest times of some files. If the examples have no files,
+    their images are encoded as JPEG files.
     """
     if manifest.images is None:
         return None
@@ -245,8 +245,7 @@ def _time_decoding(manifest: Manifest, examples: Examples) -> ImageInput | None:
 
 
 def fit_decoding_time(sizes_bytes: np.ndarray, times_s: np.ndarray) -> tuple[float, float]:
-    """The fixed time and the time per byte of decoding, from the sizes [N] and times [N] of some
-    files.
+    """Fit the fixed time and the time per byte of decoding to files' sizes [N] and times [N].
 
     The slope is the median over all pairs of files, so a few disturbed timings do not change it. If
     the files are almost equally large, the slope is mostly noise. It is therefore limited to that
@@ -284,10 +283,9 @@ def _select_checks(
 def _calibrate_exits(
     info: VariantInfo, exit_ends: tuple[int, ...], results: ExitResults
 ) -> VariantInfo:
-    """Add the thresholds of early exits, and the share of the validation examples that leave at
-    each.
+    """Add the thresholds of early exits, and the share of examples that leave at each.
 
-    One exit needs neither.
+    The shares are those of the validation examples. A model with one exit needs neither.
     """
     if len(exit_ends) < 2:
         return info

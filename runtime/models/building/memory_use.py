@@ -26,8 +26,9 @@ LONGEST_LOAD_S = 300.0
 
 
 def measure_loaded_bytes(directory: Path, variant: str) -> int:
-    """Growth of a process's resident set when it loads all segments of a variant, as the median of
-    NUM_LOADS processes.
+    """Measure how much a process's resident set grows when it loads all segments of a variant.
+
+    The result is the median of NUM_LOADS processes.
 
     Raises UnknownModel if the model or variant does not exist, and SystemFailure if a process fails
     or takes too long.

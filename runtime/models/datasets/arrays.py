@@ -1,5 +1,4 @@
-"""Reader for examples that are arrays: token ids with a mask, sound, sensor windows, feature
-vectors.
+"""Reads examples that are arrays: token ids with a mask, sound, sensor windows, feature vectors.
 
 They are in a file of `numpy.savez`, with one array [N, ...] for each input of the network, and two
 optional ones:

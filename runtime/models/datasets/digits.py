@@ -32,10 +32,9 @@ def load_splits(seed: int) -> dict[str, Examples]:
 
 
 def enlarge(scans: np.ndarray) -> np.ndarray:
-    """Enlarge scans [N, 8, 8] with values 0..16 to uint8 [N, 1, 1, 64, 64] by bilinear
-    interpolation.
+    """Enlarge scans [N, 8, 8] with values 0..16 to uint8 [N, 1, 1, 64, 64].
 
-    Ink is 255.
+    The interpolation is bilinear, and ink is 255.
     """
     grey = np.rint(scans * (255 / 16)).astype(np.uint8)
     size = (IMAGE_SIDE, IMAGE_SIDE)

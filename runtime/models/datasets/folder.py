@@ -39,7 +39,7 @@ Finder = Callable[[Path], list[Path]]
 
 
 def matches(path: Path) -> bool:
-    """Whether at least two subfolders of the directory, or of its subfolder `train`, have images."""
+    """Whether at least two subfolders of the directory, or of its `train` folder, have images."""
     return len(_list_class_names(list_files(path)["train"])) > 1
 
 

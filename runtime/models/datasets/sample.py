@@ -1,5 +1,6 @@
-"""The examples of a model: its whole data set, a sample of a user's images, sounds or arrays, or
-random inputs.
+"""The examples of a model.
+
+They are its whole data set, a sample of a user's images, sounds or arrays, or random inputs.
 
 Builds call `examples_of`, which divides the examples into the parts "train", "validation" and
 "test". The first case that applies counts:
@@ -50,8 +51,9 @@ if TYPE_CHECKING:
 T = TypeVar("T")
 
 SIZES = {"train": 100, "validation": 200, "test": 300}
-"""Largest number of examples in each part, if no network is trained. "train" is for the
-calibration.
+"""The maximum number of examples in each part, if no network is trained.
+
+The part "train" is then used for calibration.
 """
 SHARES = {"train": 7, "validation": 1, "test": 2}
 """Proportions in which the images for a training are divided, if their folder has no parts."""
@@ -174,8 +176,9 @@ def _make_examples(spec: ModelSpec) -> dict[str, Examples]:
 def _sample_arrays(
     spec: ModelSpec, path: Path, sizes: dict[str, int]
 ) -> tuple[tuple[str, ...], dict[str, Examples]]:
-    """Classes, which are empty if neither the file nor the specification names them, and examples
-    of each part.
+    """The classes, and a sample of the arrays for each part.
+
+    The classes are empty if neither the file nor the specification names them.
     """
     found = read_arrays(path, [own.name for own in spec.own_inputs])
     if spec.labels == "data" and found.labels is None:
@@ -243,8 +246,9 @@ def _shuffle(examples: list[T], rng: np.random.Generator) -> list[T]:
 
 
 def map_folders_to_outputs(folders: Sequence[str], outputs: Sequence[str]) -> list[int]:
-    """For each class folder, the index of the network's output with the same name, or else the
-    folder's name as a number.
+    """The index of the network's output for each class folder.
+
+    It is the output with the same name, or else the folder's name as a number.
 
     Raises InvalidDataset for a folder that matches no output, or several.
     """

@@ -86,7 +86,10 @@ def _describe_file(file: Path | bytes) -> str:
 
 
 def _read(file: Path | bytes) -> tuple[int, np.ndarray]:
-    """Sampling rate, and samples [T] or [T, number of channels], of a file with integers or floats."""
+    """Read the sampling rate and the samples of a file with integers or floats.
+
+    The samples are [T], or [T, number of channels].
+    """
     with needs_extra("site", "reading a sound"):
         from scipy.io import wavfile  # takes 0.2 s, which clients without sounds need not wait
 

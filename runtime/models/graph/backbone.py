@@ -1,5 +1,4 @@
-"""The backbone of an ONNX graph in topological order, and the positions at which early exits branch
-off.
+"""The backbone of an ONNX graph in topological order, and where early exits branch off.
 
     input -- n0 -- n1 -- n2 -- n3 -- n4 -- output 1 (the full model)
                      \\
@@ -22,8 +21,9 @@ from drlctl.runtime.models.graph.basics import list_reads
 from drlctl.runtime.models.graph.masks import RANDOM, find_recomputed_masks
 
 PREDICTION_KEY = "drlctl.answer"
-"""Key of a graph's metadata that marks its outputs as one prediction, such as the entries of a
-dictionary.
+"""The key of a graph's metadata that marks its outputs as one prediction.
+
+The entries of a dictionary are such outputs.
 """
 
 
@@ -47,9 +47,7 @@ class Backbone(msgspec.Struct, frozen=True, kw_only=True):
     """
 
     def list_alive(self, position: int) -> tuple[str, ...]:
-        """Tensors that exist at a position and are needed after it, in the order of their
-        computation.
-        """
+        """The tensors that exist at a position and are needed after it, in computation order."""
         return tuple(
             name for name, born in self.born.items() if born <= position < self.gone.get(name, 0)
         )
@@ -92,7 +90,7 @@ def find_backbone(graph: onnx.GraphProto) -> Backbone:
 
 
 def mark_as_one_prediction(graph: onnx.GraphProto) -> None:
-    """Mark a graph's outputs as the parts of one prediction, so that they are not taken for exits."""
+    """Mark a graph's outputs as parts of one prediction, so that they are not taken for exits."""
     graph.metadata_props.add(key=PREDICTION_KEY, value="tensors")
 
 
@@ -127,8 +125,10 @@ Branch = tuple[int, set[str]]
 def _lay_out(
     graph: onnx.GraphProto, dependent: Sequence[onnx.NodeProto], exits: Sequence[Sequence[str]]
 ) -> tuple[list[onnx.NodeProto], dict[str, int], list[Branch], int]:
-    """The backbone's nodes, the first position of each tensor, the branches of early exits, and the
-    last possible cut.
+    """Lay out the backbone of a graph.
+
+    Returns its nodes, the first position of each tensor, the branches of early exits, and the last
+    possible cut.
     """
     deepest = _find_needed(dependent, exits[-1])
     nodes = [node for index, node in enumerate(dependent) if index in deepest]

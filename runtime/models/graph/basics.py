@@ -96,7 +96,10 @@ def drop_unused(graph: onnx.GraphProto) -> None:
 
 
 def find_channel_axis(shape: Sequence[int]) -> int:
-    """The axis of the channels: [N, F], tokens [N, T, F], or images [N, C, H, W] or [N, H, W, C]."""
+    """The channel axis of features [N, F], tokens [N, T, F], or images.
+
+    Images are [N, C, H, W] or [N, H, W, C].
+    """
     if len(shape) < 4:
         return len(shape) - 1
     if shape[1] == shape[2] != shape[3]:

@@ -32,8 +32,10 @@ BATCH = "batch"
 NUM_ROWS = 3
 """The size of the batch that is compared with its single rows."""
 ANY_INTEGER, ANY_INDEX = (-128, 255), (0, 1)
-"""Ranges of random integers: for quantised values and images, and for indices into tables of
-unknown size.
+"""The ranges of random integers.
+
+The first is for quantised values and images, and the second for indices into tables of unknown
+size.
 """
 _ACROSS_ROWS = frozenset({
     "Compress", "DynamicQuantizeLinear", "DynamicQuantizeLSTM", "DynamicQuantizeMatMul",
@@ -50,11 +52,18 @@ def enable_batches(
     *,
     is_tried: bool = False,
 ) -> tuple[onnx.ModelProto, str]:
-    """(the segment with a variable batch size, ""), or (the unchanged segment, the reason why its
-    rows must run one at a time).
+    """Give a segment a variable batch size, if its rows can be computed together.
 
-    `typical`: the inputs of one request. `ranks`: name of a tensor -> its number of axes.
-    `is_tried`: whether each of its stages has passed the check with random rows.
+    Args:
+        segment: The segment's graph.
+        typical: The inputs of one request.
+        ranks: The number of axes of each tensor, by name.
+        weights: The weights that are stored outside the segment.
+        is_tried: Whether each of its stages has passed the check with random rows.
+
+    Returns:
+        The new segment and "", or the unchanged segment and the reason why its rows must run one at
+            a time.
     """
     try:
         _check_operators(segment.graph, ranks)
@@ -72,8 +81,9 @@ def enable_batches(
 
 
 def _check_operators(graph: onnx.GraphProto, ranks: Mapping[str, int]) -> None:
-    """Raise InvalidConfig for operators through which one row can change the prediction of another,
-    even if random rows do not show it.
+    """Raise InvalidConfig for operators through which one row can change another's prediction.
+
+    A check with random rows may not reveal them.
     """
     constants = collect_weights(graph)
     for node in graph.node:

@@ -163,8 +163,9 @@ def find_cuts(graph: onnx.GraphProto) -> tuple[CutPoint, ...]:
 
 
 def _find_fused_tensors(graph: onnx.GraphProto, nodes: Sequence[onnx.NodeProto]) -> set[str]:
-    """Float tensors that ONNX Runtime never computes, because it fuses dequantisation, layer and
-    quantisation.
+    """Find the float tensors that ONNX Runtime never computes.
+
+    It skips them because it fuses dequantisation, layer and quantisation.
     """
     readers = Counter(name for node in graph.node for name in node.input)
     computed = {name for node in nodes for name in node.output}
@@ -181,8 +182,9 @@ def _find_fused_tensors(graph: onnx.GraphProto, nodes: Sequence[onnx.NodeProto])
 def choose_cuts(
     candidates: Sequence[CutPoint], max_stages: int = MAX_STAGES
 ) -> tuple[CutPoint, ...]:
-    """Choose at most `max_stages` + 1 candidates with small tensors and similar FLOPs between them,
-    in their order.
+    """Choose at most `max_stages` + 1 of the candidates, in their order.
+
+    The chosen ones have small tensors, and similar FLOPs between them.
 
     The first and the last candidate, and those at exits, are always chosen. Raises InvalidModel if
     these are too many.

@@ -1,5 +1,4 @@
-"""Finds the tensors of an ONNX graph that should not be sent when the network is cut between two
-machines.
+"""Finds the tensors of an ONNX graph that should not be sent across a cut.
 
 A mask is a boolean tensor, or one that hides values with a masking constant such as minus infinity,
 as an attention mask does. Such values do not survive a codec like float16. This module only names
@@ -90,8 +89,9 @@ def find_recomputed_masks(
 
 
 def find_unbounded_tensors(graph: onnx.GraphProto) -> set[str]:
-    """Tensors that can be infinite or NaN for some input, because of a masking constant or because
-    the network tests them for NaN.
+    """Find the tensors that can be infinite or NaN for some input.
+
+    They follow from a masking constant, or the network tests them for NaN.
     """
     found = set(_find_masking_constants(graph))
     for node in graph.node:

@@ -49,8 +49,9 @@ def stage_like(model: onnx.ModelProto, reference: StagedGraph) -> StagedGraph:
     extra = sources.keys() - names.values()
 
     def find_smallest(tensor: str) -> str:
-        """The smallest tensor of the extra chain that ends at `tensor`; `tensor` itself if no chain
-        ends there.
+        """The smallest tensor of the extra chain that ends at `tensor`.
+
+        If no chain ends there, it is `tensor` itself.
         """
         chain = [tensor]
         while before := [name for name in sources[chain[-1]] if name in extra]:
@@ -93,8 +94,9 @@ def _match(
 def _match_tensors(
     names: dict[str, str], ours: Nodes, theirs: Nodes, start: int, stop: int
 ) -> dict[str, str] | None:
-    """Extend the tensor mapping `names` to all tensors, with nodes [start, stop) of `theirs` as the
-    extra chain; None on a mismatch.
+    """Extend the tensor mapping `names` to all tensors, or return None on a mismatch.
+
+    The nodes [start, stop) of `theirs` are taken as the extra chain.
     """
     # The variant's inputs and computed tensors so far, without constants.
     known = set(names.values())

@@ -46,8 +46,9 @@ MIN_IR_VERSION = 7
 MAX_BYTES = 2**31 - 1
 """Limit of protobuf."""
 _NOT_TWICE = ["MatMulAddFusion"]
-"""Optimisations of ONNX Runtime that fail if they run twice on a graph, because they would add
-tensors with the same names.
+"""The optimisations of ONNX Runtime that fail if they run twice on a graph.
+
+They would add tensors with the same names.
 """
 _WEIGHTS = (
     TensorProto.FLOAT,
@@ -222,10 +223,9 @@ def find_last_operators(model: onnx.ModelProto) -> dict[str, str]:
 
 
 def read_class_labels(model: onnx.ModelProto) -> tuple[str, ...]:
-    """The names of the classes in a classical model, as converters of scikit-learn and XGBoost
-    write them.
+    """Read the names of the classes in a classical model.
 
-    Empty for other models.
+    The converters of scikit-learn and XGBoost write them. For other models, there are none.
     """
     for node in reversed(model.graph.node):
         for attribute in node.attribute:
@@ -254,7 +254,7 @@ def detect_precision(model: onnx.ModelProto) -> str:
 
 
 def describe_layers(model: onnx.ModelProto) -> tuple[int, list[int]]:
-    """The number of convolutions, and the number of weights of each matrix product that has some."""
+    """The number of convolutions, and the number of weights of each matrix product with weights."""
     sizes = {tensor.name: math.prod(tensor.dims) for tensor in model.graph.initializer}
     for node in model.graph.node:
         if node.op_type in ("Transpose", "Identity") and node.input[0] in sizes:
@@ -282,8 +282,9 @@ def measure_graph(model: onnx.ModelProto) -> tuple[int, int]:
 
 
 def replace_maps(model: onnx.ModelProto) -> onnx.ModelProto:
-    """The model, or a copy that returns a tensor [N, C] in place of each list of N maps from class
-    to score, which a ZipMap makes.
+    """Replace each list of N maps from class to score by an output tensor [N, C].
+
+    A ZipMap makes such lists. The result is a copy, or the model itself if it returns none.
     """
     zipped = {node.output[0] for node in model.graph.node if node.op_type == "ZipMap"}
     if zipped.isdisjoint(value.name for value in model.graph.output):
@@ -307,8 +308,9 @@ def replace_maps(model: onnx.ModelProto) -> onnx.ModelProto:
 
 
 def simplified(model: onnx.ModelProto) -> onnx.ModelProto:
-    """A copy with at least MIN_OPSET if it can be converted, with constants computed, and with
-    normalisations folded into layers.
+    """Return a copy with its constants computed, and its normalisations folded into layers.
+
+    The copy has at least MIN_OPSET if it can be converted.
 
     Quantised and float16 files are not folded, because ONNX Runtime would rewrite them for this
     processor.

@@ -25,12 +25,13 @@ SCOPES_KEY = "pkg.torch.onnx.name_scopes"
 def find_stages(
     model: onnx.ModelProto, after: Sequence[str], max_stages: int, examples: Sequence[np.ndarray]
 ) -> tuple[tuple[CutPoint, ...], tuple[CutPoint, ...]]:
-    """All possible cuts, and the chosen ones: after the submodules `after`, or automatic if there
-    are none.
+    """Find all possible cuts, and the chosen ones.
 
-    The graph must have inferred shapes. `examples`: an array for each input; places whose tensors
-    may not be finite are not cut.
-    Raises InvalidModel if the graph cannot be cut so.
+    The graph must have inferred shapes. The cuts are chosen after the submodules `after`, or
+    automatically if there are none. `examples` has an array for each input, and rules out the
+    places whose tensors may not be finite.
+
+    Raises InvalidModel if the graph cannot be cut in this way.
     """
     candidates = find_cuts(model.graph)
     if examples:
@@ -96,6 +97,6 @@ def find_cuts_after(
 
 
 def _read_scopes(node: onnx.NodeProto) -> list[str]:
-    """Names of the submodules that contain a node; the last entry is the call of the node itself."""
+    """The names of the submodules that contain a node, and last the call of the node itself."""
     text = next((entry.value for entry in node.metadata_props if entry.key == SCOPES_KEY), "[]")
     return ast.literal_eval(text)

@@ -37,11 +37,10 @@ Hardmax marks the first largest value.
 
 
 def _make_head(pooling: Sequence[str], inputs: Sequence[str]) -> tuple[onnx.ModelProto, int]:
-    """The graph from the tokens' vectors and one of the network's inputs to the embedding, and the
-    index of that input.
+    """Make the graph that pools the tokens' vectors into the embedding.
 
-    That input is the attention mask. Without a mask it is the first input, and all its tokens
-    count.
+    Returns the graph, and the index of the network's input that it takes too. That input is the
+    attention mask. Without a mask it is the first input, and all its tokens count.
     """
     mode, *normalise = pooling
     index = 0
@@ -65,10 +64,10 @@ def _make_head(pooling: Sequence[str], inputs: Sequence[str]) -> tuple[onnx.Mode
 
 
 def append_pooling(graph: onnx.GraphProto, pooling: Sequence[str]) -> None:
-    """Add the output EMBEDDING, float32 [N, D], to a graph whose first output has the tokens'
-    vectors [N, T, D].
+    """Add the output EMBEDDING, float32 [N, D], to a graph.
 
-    `pooling`: a key of STEPS, followed by "Normalize" if the embedding gets the length 1.
+    The graph's first output must have the tokens' vectors [N, T, D]. `pooling` is a key of STEPS,
+    followed by "Normalize" if the embedding gets the length 1.
     """
     inputs = [value.name for value in graph.input]
     model, index = _make_head(pooling, inputs)

@@ -58,8 +58,9 @@ class StagedGraph:
         return StagedGraph(model, cuts, self.exit_outputs, self.exit_ends, self.declared)
 
     def drop_cuts(self, dropped: Collection[int]) -> StagedGraph:
-        """This graph without some of the cuts 1..S. Raises InvalidModel if an exit needs one, or if
-        none would remain.
+        """Return this graph without some of the cuts 1..S.
+
+        Raises InvalidModel if an exit needs one, or if none would remain.
         """
         kept = [cut for cut in range(self.num_stages + 1) if cut not in dropped]
         early = self.exit_ends[:-1]
@@ -228,8 +229,10 @@ class StagedGraph:
 
 
 def list_all_segments(exit_ends: Sequence[int]) -> list[tuple[int, int, int | None]]:
-    """All segments (start, stop, exit): stages i..j without an exit, and stages i..exit_ends[e]
-    with the head of exit e.
+    """List all segments as (start, stop, exit).
+
+    These are the stages i..j without an exit, and the stages i..exit_ends[e] with the head of exit
+    e.
     """
     bodies: list[tuple[int, int, int | None]] = [
         (i, j, None) for j in range(1, exit_ends[-1] + 1) for i in range(j)
@@ -244,8 +247,9 @@ def has_fixed_shape(value: onnx.ValueInfoProto) -> bool:
 
 
 def _strip(graph: onnx.GraphProto) -> None:
-    """Remove the exporter's metadata, such as stack traces, which would be most of a segment
-    without weights.
+    """Remove the exporter's metadata, such as stack traces.
+
+    It would make up most of a segment without weights.
     """
     for node in graph.node:
         node.ClearField("metadata_props")

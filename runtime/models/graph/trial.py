@@ -67,10 +67,10 @@ MAX_GROUP_BYTES = 2**27
 def observe(
     model: onnx.ModelProto, names: Sequence[str], examples: Sequence[Inputs]
 ) -> Iterator[dict[str, np.ndarray]]:
-    """The values of the named tensors of a graph with inferred shapes, a group of tensors for one
-    example at a time.
+    """Yield the values of the named tensors of a graph with inferred shapes.
 
-    Errors as for `open_trial_session`.
+    Each item has one group of tensors for one example. Raises the same errors as
+    `open_trial_session`.
     """
     known = collect_values(model.graph)
     inputs = [value.name for value in model.graph.input]

@@ -59,9 +59,7 @@ def wrap_onnx_model(model: onnx.ModelProto) -> Untouched:
 
 
 def read_map_keys(model: onnx.ModelProto) -> dict[str, tuple[int | str, ...]]:
-    """The name of each list of maps that the model computes -> its keys, in the order of the
-    scores.
-    """
+    """The keys of each list of maps that the model computes, in the order of the scores."""
     return {
         node.output[0]: tuple(_read_keys(node))
         for node in model.graph.node

@@ -1,5 +1,4 @@
-"""Storage of a graph's large weights outside its segments, so that all segments of a variant use
-one copy.
+"""Stores a graph's large weights outside its segments, so that a variant needs only one copy.
 
 With S stages there are S(S+1)/2 segments, and a weight is in about S^2/4 of them. ONNX Runtime adds
 external weights (`SessionOptions.add_external_initializers`) before it optimises a graph, so

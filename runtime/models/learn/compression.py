@@ -1,5 +1,6 @@
-"""Derive new forms of a trained network: smaller ones, one that is robust against lossy codecs, and
-one with a narrow layer.
+"""Derives new forms of a trained network.
+
+There are smaller ones, one that is robust against lossy codecs, and one with a narrow layer.
 
 A network gets smaller by lower resolution, pruning or distillation, with the original network as
 its teacher. The input, the number of exits and the classes stay the same.
@@ -142,10 +143,10 @@ def recompress(generator: torch.Generator, images: torch.Tensor) -> torch.Tensor
 def slim(
     trained: TrainedNetwork, progress: Progress | None = None, *, flops_share: float = 0.25
 ) -> nn.Module:
-    """The widest network of the same factory with at most `flops_share` of the FLOPs, trained from
-    scratch by distillation.
+    """Train a narrower network of the same factory from scratch, by distillation.
 
-    Raises InvalidConfig if even the narrowest network has more.
+    It is the widest one with at most `flops_share` of the FLOPs. Raises InvalidConfig if even the
+    narrowest network has more.
     """
     target = flops_share * count_flops(trained.network, trained.example)
     for step in range(WIDTH_STEPS - 1, 0, -1):

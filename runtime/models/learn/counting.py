@@ -19,8 +19,9 @@ Shape = Sequence[int]
 
 
 def count_parameters(network: nn.Module) -> int:
-    """Number of values in all parameters, also frozen ones, but without the running statistics of
-    batch normalisation.
+    """The number of values in all parameters, including frozen ones.
+
+    The running statistics of batch normalisation do not count.
     """
     return sum(parameter.numel() for parameter in network.parameters())
 
@@ -53,8 +54,9 @@ def _count_batch_norm_flops(values: Shape, *others: Any, **more: Any) -> int:
 def _count_lstm_flops(
     inputs: Shape, input_weights: Shape, hidden_weights: Shape, *others: Any, **more: Any
 ) -> int:
-    """FLOPs for inputs [T, N, I] and weights [4H, I] and [4H, H]: both products for each step of
-    each sequence.
+    """The FLOPs of an LSTM with inputs [T, N, I] and weights [4H, I] and [4H, H].
+
+    They cover both products, for each step of each sequence.
     """
     steps = inputs[0] * inputs[1]
     return 2 * steps * (torch.Size(input_weights).numel() + torch.Size(hidden_weights).numel())

@@ -28,8 +28,9 @@ Example = torch.Tensor | Sequence[torch.Tensor]
 
 
 class KeywordInputs(nn.Module):
-    """A wrapper that takes all inputs by position, and passes the last ones to the network as the
-    keyword arguments `names`.
+    """A wrapper that takes all inputs by position.
+
+    It passes the last ones to the network as the keyword arguments `names`.
     """
 
     def __init__(self, network: nn.Module, names: Sequence[str]) -> None:
@@ -86,8 +87,9 @@ def name_tensors(prediction: Any, name: str = "") -> dict[str, torch.Tensor]:
 
 
 def is_listed(prediction: Any) -> bool:
-    """Whether the prediction is a tensor, or a list or tuple of tensors, which may be the logits of
-    several exits.
+    """Whether the prediction is a tensor, or a list or tuple of tensors.
+
+    Such a list may hold the logits of several exits.
     """
     return isinstance(prediction, torch.Tensor) or (
         isinstance(prediction, list | tuple)
@@ -222,8 +224,9 @@ def _get_first_line(exc: BaseException) -> str:
 
 @contextmanager
 def _mute_exporter() -> Iterator[None]:
-    """Suppress warnings of torch 2.13's exporter about missing torchvision, constants that stay, a
-    deprecated name, and LSTM weights.
+    """Suppress some warnings of the exporter in torch 2.13.
+
+    They are about a missing torchvision, constants that stay, a deprecated name, and LSTM weights.
     """
     logs = [
         logging.getLogger(name)

@@ -1,5 +1,6 @@
-"""Insert a narrow (bottleneck) layer into a network, so that the input image is hard to reconstruct
-from the features behind it.
+"""Inserts a narrow (bottleneck) layer into a network.
+
+The input image is hard to reconstruct from the features behind that layer.
 
     first layers -- narrow (few channels, low resolution) -|- wide again -- first early exit and other layers
 
@@ -24,8 +25,9 @@ NUM_NARROW = 64
 
 
 class NarrowLayer(nn.Module):
-    """Reduces feature maps [N, C, H, W] to a few channels and half the resolution, and makes maps
-    of the same shape from them.
+    """Reduces feature maps [N, C, H, W] to a few channels and half the resolution.
+
+    From these, it makes maps of the original shape again.
     """
 
     def __init__(self, num_channels: int) -> None:

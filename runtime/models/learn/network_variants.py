@@ -33,13 +33,15 @@ if TYPE_CHECKING:
 def make_forms(
     spec: ModelSpec, num_classes: int, train: Examples, weights_path: Path, progress: Progress
 ) -> dict[str, nn.Module]:
-    """Form -> its trained network, for DENSE and each form among the variants of a model that is
-    trained on this host.
+    """Make the trained network of each form, for a model that is trained on this host.
 
-    `weights_path`: file of the trained weights; see `load_or_train_network`.
-    `progress`: called with the name of a phase, and the completed share of the whole training.
-    Raises InvalidModel if the network does not fit the data, and InvalidConfig for a variant that
-    the network cannot have; see also `check_forms`.
+    The forms are DENSE, and each form among the model's variants. `weights_path` is the file of the
+    trained weights (see `load_or_train_network`). `progress` is called with the name of a phase,
+    and the completed share of the whole training.
+
+    Raises:
+        InvalidModel: The network does not fit the data.
+        InvalidConfig: The network cannot have one of the variants. See also `check_forms`.
     """
     example = torch.from_numpy(train.inputs(0)[0])
     # All but DENSE.
@@ -69,8 +71,7 @@ def make_forms(
 
 
 def check_forms(spec: ModelSpec, untrained: nn.Module, example: torch.Tensor) -> None:
-    """Raise InvalidConfig if the specification lists a variant that cannot be derived from the
-    network.
+    """Raise InvalidConfig if a variant of the specification cannot be derived from the network.
 
     The network may be untrained.
     """

@@ -1,5 +1,4 @@
-"""Structured pruning: whole channels are removed, which gives a smaller dense network without
-masks.
+"""Structured pruning, which removes whole channels to get a smaller dense network without masks.
 
 The library torch-pruning finds the layers that must lose the same channels, such as both ends of a
 skip connection. Source: Fang, Ma, Song, Mi, Wang, "DepGraph: Towards Any Structural Pruning", CVPR
@@ -145,8 +144,9 @@ def _make_pruner(
 
 
 def _find_classifiers(network: nn.Module, num_classes: int) -> list[nn.Module]:
-    """Layers that are not pruned: convolutions with `num_classes` outputs, and linear layers with
-    at most that many.
+    """Find the layers that are not pruned.
+
+    These are convolutions with `num_classes` outputs, and linear layers with at most that many.
     """
     linear = [
         module

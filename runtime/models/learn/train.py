@@ -41,8 +41,9 @@ TRAINING_SIDE = 5 / 7
 MIN_PART = 0.4
 """Smallest side of a random crop, as a share of the photograph's side."""
 MAX_BRIGHTNESS, MAX_CONTRAST = 20.0, 0.2
-"""Largest random change of a photograph's brightness (on the scale 0..255) and of its contrast (as
-a share).
+"""The largest random changes of a photograph's brightness and contrast.
+
+The brightness is on the scale 0..255, and the contrast is a share.
 """
 TEMPERATURE = 4.0
 """Divisor of the logits in distillation. A higher one gives the wrong classes more influence."""
@@ -60,17 +61,23 @@ def train_network(
     distort: Distortion | None = None,
     progress: Progress | None = None,
 ) -> None:
-    """Train a network in place, and leave it in evaluation mode: uint8 [N, C, H, W] -> list of
-    logits [N, num_classes], one per exit.
+    """Train a network in place, and leave it in evaluation mode.
 
     It draws from torch's random generator, so call it inside `use_seed`. On CPUs, it is faster in
     the channels-last memory format.
-    `exit_weights`: weights of the exits' losses, by default 1. `distort`: applied to the images of
-    each batch after the augmentation.
-    `teacher`: a network of the same kind, from whose last exit all exits learn.
-    `progress`: called with the completed share after each batch.
-    Raises InvalidConfig unless there is one weight per exit, and if the examples do not fill one
-    batch.
+
+    Args:
+        whole: The network. It takes uint8 [N, C, H, W], and returns a list of logits [N,
+            num_classes], one per exit.
+        train: The training examples.
+        spec: The hyperparameters.
+        exit_weights: The weights of the exits' losses, by default 1.
+        teacher: A network of the same kind, from whose last exit all exits learn.
+        distort: Applied to the images of each batch after the augmentation.
+        progress: Called with the completed share after each batch.
+
+    Raises:
+        InvalidConfig: There is not one weight per exit, or the examples do not fill one batch.
     """
     images = torch.from_numpy(train.array[:, 0])
     labels = torch.from_numpy(train.labels)
@@ -131,8 +138,7 @@ def compute_loss(
     label_smoothing: float = 0.0,
     features: Sequence[torch.Tensor] = (),
 ) -> torch.Tensor:
-    """The loss of one batch: the weighted sum of the exits' losses, with distillation if there is a
-    teacher.
+    """The weighted sum of the exits' losses on one batch, with distillation from any teacher.
 
     `network` returns logits [N, num_classes], or a list with the logits of each exit. `features`
     are the outputs of frozen layers, which it takes as further arguments. Raises InvalidConfig
@@ -150,8 +156,9 @@ def compute_loss(
 
 
 def set_training_mode(network: nn.Module) -> None:
-    """Set training mode, except for modules with only frozen parameters, so that their running
-    statistics do not change.
+    """Set training mode, except for modules that have only frozen parameters.
+
+    Their running statistics thus do not change.
     """
     network.train()
     for module in network.modules():
@@ -193,8 +200,9 @@ def _prefetch(
 
 
 def _choose_training_size(network: nn.Module, images: torch.Tensor) -> tuple[int, int]:
-    """Height and width at which photographs [N, C, H, W] are trained: scaled by TRAINING_SIDE,
-    unless the network needs the full size.
+    """The height and width at which photographs [N, C, H, W] are trained.
+
+    They are scaled by TRAINING_SIDE, unless the network needs the full size.
     """
     height, width = (round(side * TRAINING_SIDE) for side in images.shape[2:])
     try:
@@ -263,8 +271,9 @@ def _mirror(images: torch.Tensor) -> torch.Tensor:
 
 
 def _crop_randomly(images: torch.Tensor, size: Sequence[int]) -> torch.Tensor:
-    """A random part of each image uint8 [N, C, H, W], resized to `size`, with random brightness and
-    contrast.
+    """Crop a random part of each image uint8 [N, C, H, W], and resize it to `size`.
+
+    Its brightness and contrast are changed at random too.
     """
     parts = []
     for image, (share, top, left) in zip(images, torch.rand(len(images), 3).tolist(), strict=True):

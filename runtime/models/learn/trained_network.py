@@ -1,5 +1,4 @@
-"""Build the network of a model specification, and train it or load the weights of an earlier
-training.
+"""Builds the network of a specification, and trains it or loads earlier trained weights.
 
 make_own_network         the factory's network with the specification's weights
 make_trainable_network   that network prepared for the training loop: scaled pixels, added exits,
@@ -49,8 +48,9 @@ if TYPE_CHECKING:
 
 
 class ListedLogits(nn.Module):
-    """A wrapper that turns a network's output (a tensor, tuple or dictionary) into the list of
-    logits that the training loop needs.
+    """A wrapper that turns a network's output into the list of logits that training needs.
+
+    The output may be a tensor, a tuple or a dictionary.
     """
 
     def __init__(self, network: nn.Module, *, is_tensor: bool = False) -> None:
@@ -223,9 +223,7 @@ def _load_weights(spec: ModelSpec, network: nn.Module) -> nn.Module:
 
 
 def _attach_exits(spec: ModelSpec, network: nn.Module, example: Example) -> nn.Module:
-    """Wrap the network in the scaling of pixels, and add early exits, as far as the specification
-    asks for them.
-    """
+    """Add the scaling of pixels and the early exits, if the specification asks for them."""
     if spec.scale_pixels:
         network = PixelInput(network if spec.images is None else Normalised(network, spec.images))
     if not spec.num_exits:

@@ -47,8 +47,10 @@ def replace_head(network: nn.Module, image: torch.Tensor, num_classes: int) -> N
 
 
 def resize_heads(network: nn.Module, state: Mapping[str, torch.Tensor], num_classes: int) -> None:
-    """Replace each layer that has `num_classes` outputs in the state dict, and another number in
-    the network, by an untrained one.
+    """Replace the heads whose size differs from the state dict's by untrained layers.
+
+    These are the layers with `num_classes` outputs in the state dict, and another number in the
+    network.
     """
     for name, layer in list(network.named_modules()):
         weight = state.get(f"{name}.weight")
@@ -178,11 +180,11 @@ class FrozenLayers:
 def split_frozen(
     network: nn.Module, image: torch.Tensor
 ) -> tuple[Callable[[torch.Tensor], tuple[torch.Tensor, ...]], nn.Module]:
-    """Split a network into (frozen, trainable) layers, so that trainable(images, *frozen(images))
-    equals network(images).
+    """Split a network into its frozen and its trainable layers.
 
-    Both take only images of this size. Without frozen layers, or if torch.fx cannot trace the
-    network, the second is `network` itself.
+    `trainable(images, *frozen(images))` equals `network(images)`. Both take only images of this
+    size. Without frozen layers, or if torch.fx cannot trace the network, the second is `network`
+    itself.
     """
     unsplit = (lambda images: ()), network
     if all(parameter.requires_grad for parameter in network.parameters()):
@@ -209,9 +211,7 @@ def split_frozen(
 
 
 def _remove_call(parts: fx.GraphModule, call: fx.Node) -> fx.GraphModule:
-    """Remove a call from the module's graph, and turn the call's results into further inputs of the
-    module.
-    """
+    """Remove a call from the module's graph, and turn its results into further inputs."""
     # Several results are read as `getitem(call, index)`, and sorted by that index. A single result
     # is the call itself.
     results = sorted(

@@ -1,4 +1,4 @@
-"""Building blocks of several networks: scaled widths, and a convolution with batch normalisation."""
+"""Shared building blocks: scaled widths, and a convolution with batch normalisation."""
 
 from __future__ import annotations
 
@@ -6,8 +6,9 @@ from torch import nn
 
 
 def scale_channels(channels: int, width: float, multiple: int = 8) -> int:
-    """Channels times the width multiplier, rounded to a positive multiple of `multiple` and not
-    more than 10 % down.
+    """Scale a number of channels by the width multiplier.
+
+    The result is rounded to a positive multiple of `multiple`, and not by more than 10 % down.
 
     Source: Sandler et al., "MobileNetV2", CVPR 2018, section 3.3 (width multiplier); rounding as in
     its authors' code.

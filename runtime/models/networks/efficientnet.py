@@ -1,5 +1,6 @@
-"""EfficientNet-Lite and MobileNetV2 for photographs, with the parameter names of the timm package,
-so that its weights can be loaded.
+"""EfficientNet-Lite and MobileNetV2, for photographs.
+
+They have the parameter names of the timm package, so that its weights can be loaded.
 
 Sources: Tan & Le, "EfficientNet: Rethinking Model Scaling for Convolutional Neural Networks", ICML
 2019, table 1; the Lite versions have no squeeze-and-excitation, ReLU6 in place of swish, and a stem
@@ -59,8 +60,9 @@ class Separable(nn.Module):
 
 
 class InvertedResidual(nn.Module):
-    """A 1x1 convolution that expands, a depthwise one, and a 1x1 one that projects, with a skip
-    connection if shapes allow.
+    """An expanding 1x1 convolution, a depthwise one, and a projecting 1x1 one.
+
+    The block has a skip connection if the shapes allow it.
     """
 
     def __init__(self, inside: int, outside: int, group: Group, stride: int) -> None:

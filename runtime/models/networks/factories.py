@@ -1,6 +1,4 @@
-"""Networks from factories, which are functions named `package.module:factory` that return an
-`nn.Module`.
-"""
+"""Networks from factories, the functions `package.module:factory` that return an `nn.Module`."""
 
 from __future__ import annotations
 

@@ -16,9 +16,7 @@ from drlctl.runtime.models.networks.blocks import scale_channels
 
 
 class Generator(nn.Module):
-    """A projection to 4x4 maps, and transposed convolutions that double the side up to that of the
-    image.
-    """
+    """A projection to 4x4 maps, and transposed convolutions that double them to the image size."""
 
     def __init__(self, channels: int, size: int, latent: int, width: float) -> None:
         super().__init__()

@@ -31,8 +31,9 @@ class LstmClassifier(nn.Module):
         self.chunks = chunks
 
     def forward(self, image: torch.Tensor) -> torch.Tensor:
-        """float32 [N, C, H, W] -> logits float32 [N, num_classes]; time steps are rows, features
-        all pixels of a row
+        """Compute logits, float32 [N, num_classes], from images, float32 [N, C, H, W].
+
+        Each row is a time step, whose features are all pixels of the row.
         """
         rest = image.transpose(1, 2).flatten(2)
         states: list[tuple[torch.Tensor, torch.Tensor] | None] = [None] * len(self.layers)
@@ -53,8 +54,9 @@ def lstm(
     layers: int = 2,
     chunks: int = 4,
 ) -> LstmClassifier:
-    """An LSTM for images [channels, size, size]: `layers` layers of 64 times `width` units, the
-    rows in `chunks` parts.
+    """An LSTM for images [channels, size, size].
+
+    It has `layers` layers of 64 times `width` units, and reads the rows in `chunks` parts.
     """
     return LstmClassifier(channels * size, num_classes, max(1, round(64 * width)), layers, chunks)
 

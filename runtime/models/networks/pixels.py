@@ -24,9 +24,7 @@ class PixelInput(nn.Module):
 
 
 class Normalised(nn.Module):
-    """A wrapper that takes RGB images in 0..1, and converts them to the channel order and value
-    range that the network expects.
-    """
+    """A wrapper that converts RGB images in 0..1 to the network's channel order and value range."""
 
     gain: torch.Tensor
     offset: torch.Tensor

@@ -1,6 +1,4 @@
-"""State dicts in the checkpoints of training programs, and the prefixes that wrappers add to their
-names.
-"""
+"""State dicts in training checkpoints, and the prefixes that wrappers add to their names."""
 
 from __future__ import annotations
 
@@ -32,8 +30,9 @@ EMA: a moving average of the weights.
 _WRAPPERS = ("module", "_orig_mod")
 """Name components that DataParallel and torch.compile insert into parameter names, at any depth."""
 _LIGHTNING = "model."
-"""Prefix of parameter names in Lightning checkpoints, because a LightningModule usually keeps its
-network in the attribute `model`.
+"""The prefix of parameter names in Lightning checkpoints.
+
+A LightningModule usually keeps its network in the attribute `model`.
 """
 
 
@@ -86,10 +85,9 @@ def find_state(checkpoint: object, path: Path) -> dict[str, torch.Tensor]:
 def match_state_names(
     network: nn.Module, state: dict[str, torch.Tensor]
 ) -> dict[str, torch.Tensor]:
-    """Rename a state dict's keys to the network's names, where they differ only by the prefixes of
-    wrappers.
+    """Rename a state dict's keys to the network's names.
 
-    No tensor is dropped.
+    This applies to keys that differ only by the prefixes of wrappers. No tensor is dropped.
     """
     own = {_strip_wrappers(name): name for name in network.state_dict()}
     given = {_strip_wrappers(name): value for name, value in state.items()}

@@ -1,5 +1,6 @@
-"""Privacy of the tensors at each cut: distance correlation with the input, and quality of
-reconstructed inputs.
+"""Measures the privacy of the tensors at each cut.
+
+The measures are the distance correlation with the input, and the quality of reconstructed inputs.
 
 Needs the `train` extra. See reconstruction.py for the attack and its assumptions, and similarity.py
 for the measures.
@@ -26,8 +27,9 @@ LEAKAGE_IMAGES = 200
 MAX_UNSEEN = 400
 """Largest number of images to attack."""
 THUMBNAIL = 64
-"""The attack reconstructs larger images as thumbnails with sides of about this many pixels, which
-show what is in them.
+"""The approximate side, in pixels, of the thumbnails as which larger images are reconstructed.
+
+Thumbnails of this size still show what is in the images.
 """
 
 
@@ -38,8 +40,9 @@ class CutPrivacy(msgspec.Struct, frozen=True, kw_only=True):
     leakage: float
     """Distance correlation between the raw input and the sent tensors; 1 at cut 0."""
     nmse: float
-    """Normalised mean squared error of the reconstruction: 0 is perfect, 1 (0 dB) is no better than
-    the mean image.
+    """The normalised mean squared error of the reconstruction.
+
+    0 is perfect, and 1 (0 dB) is no better than the mean image.
     """
     ssim: float
     """Structural similarity of the reconstruction: 1 is perfect."""
@@ -59,12 +62,12 @@ def measure_privacy(
     spec: AttackSpec,
     progress: Progress = ignore_progress,
 ) -> tuple[CutPrivacy, ...]:
-    """Train an attacker for every cut 0..S of a variant with its `own` images, and evaluate it on
-    `unseen` ones.
+    """Train and evaluate an attacker for every cut 0..S of a variant.
 
-    Both are uint8 [N, 1, C, H, W] and disjoint. At cut 0 the device sends the image itself. For
-    thumbnails, the values of large feature maps are averaged too, to maps of at most THUMBNAIL a
-    side.
+    The attacker trains on its `own` images, and is evaluated on `unseen` ones. Both are uint8 [N,
+    1, C, H, W], and disjoint. At cut 0 the device sends the image itself. For thumbnails, the
+    values of large feature maps are averaged too, to maps of at most THUMBNAIL a side.
+
     Raises InvalidInput if the inputs are not images.
     """
     if own.ndim != 5 or own.dtype != np.uint8:

@@ -76,8 +76,9 @@ class LinearInverse:
 
 
 class LocalInverse:
-    """Ridge regression from a list of feature maps [N, C, h, w] to images [N, C, H, W], for
-    convolutional networks.
+    """Ridge regression from feature maps to images, for convolutional networks.
+
+    It takes a list of maps [N, C, h, w], and gives images [N, C, H, W].
     """
 
     def __init__(self, maps: list[np.ndarray], images: np.ndarray) -> None:
@@ -137,8 +138,9 @@ class LocalInverse:
         return torch.cat(parts).clamp(0, 1).numpy()
 
     def _gather_neighbourhoods(self, maps: list[np.ndarray]) -> torch.Tensor:
-        """Features of each cell, [N, cells, 9 * channels + 1]: its 3x3 neighbourhood, and a
-        constant 1.
+        """The features of each cell, which are its 3x3 neighbourhood and a constant 1.
+
+        Their shape is [N, cells, 9 * channels + 1].
 
         If that would exceed MAX_NEIGHBOURS, only the cell's own channels are used:
         [N, cells, channels + 1].
@@ -186,8 +188,9 @@ class AttackSpec(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class Decoder(nn.Module):
-    """A network from the tensors of a cut, float32 [N, ...] each, to images [N, C, H, W] with
-    values of about 0..1.
+    """A network that reconstructs images from the tensors of a cut.
+
+    Each tensor is float32 [N, ...]. The images are [N, C, H, W], with values of about 0..1.
     """
 
     def __init__(
@@ -214,8 +217,9 @@ class Decoder(nn.Module):
 
 
 def _input_layer(shape: tuple[int, ...], grid: tuple[int, int], width: int) -> nn.Module:
-    """A layer from one tensor to `width` feature maps: a convolution for large feature maps, else a
-    linear layer.
+    """A layer from one tensor to `width` feature maps.
+
+    It is a convolution for large feature maps, and otherwise a linear layer.
     """
     if len(shape) == 3 and min(shape[1:]) * 2 >= max(grid):
         stride = max(1, round(shape[1] / grid[0]))
@@ -235,8 +239,9 @@ class Attacker:
     """
 
     def __init__(self, tensors: list[np.ndarray], images: np.ndarray, spec: AttackSpec) -> None:
-        """Train on the attacker's own images, float32 [N, C, H, W] in 0..1, and their tensors at
-        the cut, [N, ...] each.
+        """Train on the attacker's own images, and on their tensors at the cut.
+
+        The images are float32 [N, C, H, W] in 0..1, and each tensor is [N, ...].
 
         The same arguments give the same result. Raises InvalidConfig if there are fewer training
         images than one batch.
@@ -306,8 +311,9 @@ def _fit_decoder(tensors: list[np.ndarray], images: np.ndarray, spec: AttackSpec
 
 
 def _measure_scale(tensor: np.ndarray) -> tuple[np.ndarray, np.ndarray]:
-    """Mean and standard deviation of each channel of [N, C, ...]; the latter is 1 for constant
-    channels.
+    """The mean and standard deviation of each channel of [N, C, ...].
+
+    A constant channel gets the standard deviation 1.
     """
     axes = (0, *range(2, tensor.ndim))
     mean = np.asarray(np.mean(tensor, axis=axes, dtype=np.float64, keepdims=True))

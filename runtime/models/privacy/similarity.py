@@ -1,6 +1,4 @@
-"""Similarity measures: normalised mean squared error, structural similarity, and distance
-correlation.
-"""
+"""Normalised mean squared error, structural similarity, and distance correlation."""
 
 from __future__ import annotations
 
@@ -22,8 +20,9 @@ K2 = 0.03
 
 
 def nmse(originals: np.ndarray, guesses: np.ndarray, mean: np.ndarray) -> float:
-    """Squared error of guesses [N, ...] divided by that of `mean` [...]: 0 is perfect, 1 (0 dB) is
-    no better than the mean.
+    """The squared error of the guesses [N, ...], divided by that of `mean` [...].
+
+    0 is perfect, and 1 (0 dB) is no better than the mean.
 
     Raises InvalidInput if the shapes differ, or if every original is equal to the mean.
     """
@@ -118,8 +117,9 @@ def distance_correlation(x: np.ndarray, y: np.ndarray) -> float:
 
 
 def _compute_centred_distances(x: np.ndarray) -> np.ndarray:
-    """Euclidean distances between samples, [N, N], minus row means and column means, plus the mean
-    of all.
+    """The Euclidean distances between samples, [N, N], doubly centred.
+
+    The row means and column means are subtracted, and the mean of all is added.
     """
     flat = np.asarray(x, dtype=np.float64).reshape(len(x), -1)
     flat = flat - flat.mean(axis=0)

@@ -54,8 +54,9 @@ def fp16(graph: StagedGraph, calibration: Sequence[Inputs]) -> StagedGraph:
 
 
 def _infer_types(model: onnx.ModelProto) -> onnx.ModelProto:
-    """The model with newly inferred types, because the converter sets wrong ones after operators
-    that stay in float32.
+    """Infer the model's types anew.
+
+    The converter sets wrong ones after operators that stay in float32.
     """
     shapes = {value.name: value.type.tensor_type.shape for value in model.graph.value_info}
     bare = deepcopy(model)
@@ -133,9 +134,7 @@ def int8(graph: StagedGraph, calibration: Sequence[Inputs]) -> StagedGraph:
 
 
 def _find_integer_tensors(graph: onnx.GraphProto) -> dict[str, str]:
-    """For each tensor that is read only in quantised form: its name -> the name of the quantised
-    tensor.
-    """
+    """Map each tensor that is read only in quantised form to the quantised tensor, by name."""
     readers = Counter(name for node in graph.node for name in {*node.input})
     readers.update(value.name for value in graph.output)
     return {

@@ -36,8 +36,9 @@ def compute_weight_scales(
 
 
 def _find_finest_scales(weight: np.ndarray, groups: int) -> np.ndarray:
-    """A scale for each output channel, with which the weights keep to WEIGHT_LIMIT, also in pairs
-    where kernels add pairs.
+    """The finest scale for each output channel that keeps the weights within WEIGHT_LIMIT.
+
+    Where kernels add pairs of weights, the pairs keep to the limit too.
     """
     single = np.abs(weight).reshape(len(weight), -1).max(axis=1)
     if weight.shape[1] == 1 and groups > 1:

@@ -21,15 +21,17 @@ from drlctl.runtime.models.quantise.integer_weights import LEVELS
 FOLLOWING = ("Add", "Clip", "Concat", "MaxPool", "Relu")
 """Operators that are quantised too if one of their inputs comes from a quantised operator."""
 LARGEST_ERROR = 0.1
-"""Largest error of a convolution's output because of its rounded input, relative to the output's
-standard deviation.
+"""The largest error that rounding its input may cause in a convolution's output.
+
+The error is relative to the output's standard deviation.
 
 Most layers are near 0.02. Depthwise convolutions behind a Hardswish reach 0.9, because some of
 their channels have much smaller values.
 """
 MIN_FLOPS = 60
-"""FLOPs that integer kernels must do for each value that is converted between float and integers;
-measured with AVX2.
+"""The FLOPs that integer kernels must do for each value converted between float and integers.
+
+It was measured with AVX2.
 """
 CONVERSION_VALUES = 10_000
 """Fixed cost of a conversion between float and integers, expressed as a number of converted values.
@@ -55,12 +57,11 @@ class Activation(NamedTuple):
 def choose_layers(
     graph: onnx.GraphProto, activations: Mapping[str, Activation]
 ) -> list[onnx.NodeProto]:
-    """The convolutions that are quantised, and the operators between them, in the order of the
-    graph.
+    """Choose the convolutions to quantise, and the operators between them, in graph order.
 
-    The first one stays in float. So do those that compute outputs, because a confidence could never
-    exceed the largest in the sample.
-    `activations`: statistics of the inputs and outputs of all convolutions.
+    The first convolution stays in float. So do those that compute outputs, because a confidence
+    could never exceed the largest in the sample. `activations` has the statistics of the inputs and
+    outputs of all convolutions.
     """
     weights = collect_weights(graph)
     convolutions = [node for node in graph.node if node.op_type == "Conv"]
@@ -89,8 +90,9 @@ def choose_layers(
 def estimate_input_error(
     node: onnx.NodeProto, weight: np.ndarray, activations: Mapping[str, Activation]
 ) -> float:
-    """Error of a convolution's output if its input is quantised with one scale, relative to the
-    output's standard deviation.
+    """Estimate the error of a convolution's output if its input is quantised with one scale.
+
+    The error is relative to the output's standard deviation.
     """
     output = activations[node.output[0]]
     variance = float((output.squares - np.square(output.means)).sum())
@@ -106,10 +108,10 @@ def estimate_input_error(
 
 
 def _find_source_convolutions(graph: onnx.GraphProto, wanted: set[str]) -> set[str]:
-    """Outputs of the convolutions from which the wanted tensors are computed, without another layer
-    in between.
+    """Find the outputs of the convolutions from which the wanted tensors are computed.
 
-    They would round their outputs, which is as bad as rounding these tensors.
+    Only those without another layer in between count. They would round their outputs, which is as
+    bad as rounding the wanted tensors.
     """
     found = set[str]()
     for node in reversed(graph.node):
@@ -123,9 +125,7 @@ def _find_source_convolutions(graph: onnx.GraphProto, wanted: set[str]) -> set[s
 
 
 def _add_following(graph: onnx.GraphProto, convolutions: set[str]) -> list[onnx.NodeProto]:
-    """The convolutions whose output names are given, and the operators of FOLLOWING that read their
-    results.
-    """
+    """The convolutions with these outputs, and the FOLLOWING operators that read their results."""
     chosen = []
     reached = set[str]()
     for node in graph.node:
@@ -157,7 +157,7 @@ def _group_connected(nodes: Sequence[onnx.NodeProto]) -> list[list[onnx.NodeProt
 def _gains_time(
     graph: onnx.GraphProto, group: Sequence[onnx.NodeProto], shapes: Mapping[str, tuple[int, ...]]
 ) -> bool:
-    """Whether integer kernels save more time in a group than the conversions at its borders take."""
+    """Whether integer kernels save more time in a group than conversions at its borders take."""
     produced = {name for node in group for name in node.output}
     readers = collect_readers(graph)
     constants = {tensor.name for tensor in graph.initializer}

@@ -222,8 +222,9 @@ def _measure(
 def _choose_factors(
     channels: Channels, matrices: Sequence[np.ndarray], exponents: Sequence[float]
 ) -> np.ndarray:
-    """The SmoothQuant factors, float64 [K], of the exponent that gives the smallest quantisation
-    error on the sampled rows.
+    """Choose the SmoothQuant factors, float64 [K].
+
+    They are those of the exponent with the smallest quantisation error on the sampled rows.
     """
     candidates = [_compute_factors(channels, matrices, exponent) for exponent in exponents]
     if len(candidates) == 1:

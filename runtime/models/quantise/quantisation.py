@@ -1,5 +1,6 @@
-"""Static quantisation of a graph: uint8 activations, int8 weights, and biases corrected for the
-rounding of weights.
+"""Static quantisation of a graph, to uint8 activations and int8 weights.
+
+The biases are corrected for the rounding of the weights.
 
 The int8 variant (graph_variants.py) calls `quantise`. The steps are:
     1. Store the tables of embeddings as int8.
@@ -68,7 +69,7 @@ def quantise(model: onnx.ModelProto, examples: Sequence[Inputs]) -> onnx.ModelPr
 
 
 def _quantise_tables(graph: onnx.GraphProto) -> int:
-    """Store the tables of embeddings as int8 with a scale for each column, and return their number."""
+    """Store embedding tables as int8 with a scale for each column, and return their number."""
     tables = {
         tensor.name: tensor
         for tensor in graph.initializer
@@ -256,8 +257,9 @@ def _add_biases(graph: onnx.GraphProto, convolutions: Sequence[onnx.NodeProto]) 
 def _refine_weights(
     quantised: onnx.GraphProto, original: onnx.GraphProto, activations: dict[str, Activation]
 ) -> None:
-    """Quantise the convolutions' weights with finer scales than the quantiser's 7 bits, and correct
-    their biases.
+    """Quantise the convolutions' weights more finely, and correct their biases.
+
+    The scales are finer than those of the quantiser's 7 bits.
 
     The mean output that a convolution loses by the rounding of its weights is added to its bias.
     Source: Nagel et al., "Data-Free Quantization Through Weight Equalization and Bias Correction",
@@ -305,7 +307,7 @@ def _refine_weights(
 
 
 def _compute_mean_output(weight: np.ndarray, means: np.ndarray, groups: int) -> np.ndarray:
-    """float64 [C_out]: the convolution's output for an input that has the channel means everywhere."""
+    """The convolution's output, float64 [C_out], if the input has the channel means everywhere."""
     # [C_out, C_in / groups, *kernel] -> [groups, C_out / groups, C_in / groups]
     summed = weight.reshape(groups, -1, weight.shape[1], math.prod(weight.shape[2:])).sum(axis=3)
     return (summed * means.reshape(groups, 1, -1)).sum(axis=2).ravel()

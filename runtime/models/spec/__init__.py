@@ -1,3 +1,1 @@
-"""Specifications of models: the zoo, names of variants, a user's options and settings, and the hash
-of the data.
-"""
+"""Specifications of models: the zoo, variant names, options, settings, and the data's hash."""

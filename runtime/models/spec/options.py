@@ -117,7 +117,10 @@ def _parse_tensor_spec(shape: str, dtype: str) -> TensorSpec:
 
 
 def make_default_name(target: str, source: str, num_exits: int = 0) -> str:
-    """The default name of a model: `resnet@fashion_mnist`, or `Rooms+2@rooms` with two added exits."""
+    """The default name of a model.
+
+    Examples are `resnet@fashion_mnist`, and `Rooms+2@rooms` with two added exits.
+    """
     exits = f"+{num_exits}" if num_exits else ""
     return f"{target.rpartition(':')[2]}{exits}@{Path(source).resolve().name}"
 
@@ -125,8 +128,7 @@ def make_default_name(target: str, source: str, num_exits: int = 0) -> str:
 def add_variant(
     spec: ModelSpec, variant: str, flops_share: float | None, name: str = ""
 ) -> ModelSpec:
-    """The specification of a trained model with a further variant, or with another share of FLOPs
-    for a variant that it has.
+    """Add a variant to a trained model's specification, or change a variant's share of FLOPs.
 
     Without `name`, a model of the zoo gets a new name and others keep theirs. Raises InvalidConfig
     for a model that is not trained, and for a share of FLOPs with a variant that takes none.

@@ -1,6 +1,4 @@
-"""The settings that say how a model's input is prepared and what its outputs mean, and where each
-one comes from.
-"""
+"""Settings for how a model's input is prepared and what its outputs mean, with their origins."""
 
 from __future__ import annotations
 
@@ -50,8 +48,9 @@ class Settings(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class Source(NamedTuple):
-    """Settings, and the label of their origin that the user sees, such as OPTION, ASSUMED or the
-    name of a file.
+    """Settings, and the label of their origin that the user sees.
+
+    The label may be OPTION, ASSUMED or the name of a file, for example.
     """
 
     origin: str

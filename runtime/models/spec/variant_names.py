@@ -1,5 +1,7 @@
-"""Names of variants, such as `fp32`, `pruned` and `pruned+int8`: a form of the network, "+", and a
-form of its graph. `int8-160` is the variant `int8` for images whose longer side has 160 pixels.
+"""Names of variants, such as `fp32`, `pruned` and `pruned+int8`.
+
+A name consists of a form of the network, "+", and a form of its graph. `int8-160` is the variant
+`int8` for images whose longer side has 160 pixels.
 
 To add a variant, add its name here, and a function to `compression.FORMS` or
 `graph_variants.VARIANTS`. This module does not import torch or onnx, because the command line

@@ -1,5 +1,6 @@
-"""`ModelSpec`, the recipe from which a model is built, and the zoo: the specifications of the
-models that come with drlctl.
+"""`ModelSpec`, the recipe from which a model is built, and the zoo.
+
+The zoo has the specifications of the models that come with drlctl.
 
 runtime/models/build.py builds a model's folder from a specification. runtime/models/added/ makes
 those of a user's networks. To add a model to the zoo, add a `ModelSpec` to `ZOO`.
@@ -53,8 +54,9 @@ class FitSpec(msgspec.Struct, frozen=True, kw_only=True):
     Useful for photographs, but not for digits or letters.
     """
     photographs: bool = False
-    """Augmentation for photographs in place of shifts: random parts, resized, with other brightness
-    and contrast.
+    """Whether to use the augmentation for photographs, in place of shifts.
+
+    It takes random parts of the images, resizes them, and changes their brightness and contrast.
 
     They are smaller than the whole images if the network allows that. This saves work, and the
     accuracy on whole images is as high.
@@ -137,8 +139,10 @@ class ModelSpec(msgspec.Struct, frozen=True, kw_only=True):
     are random.
     """
     labels: Literal["data", "network"] = "data"
-    """"network": the data have no labels, so the predictions of the untouched network are used, and
-    accuracy is agreement with it.
+    """Where the labels come from.
+
+    With "network", the data have no labels. The predictions of the untouched network are used
+    instead, so accuracy is agreement with it.
     """
     prediction_type: str | None = msgspec.field(name="answer", default=None)
     """Kind of the network's prediction (runtime/inference/quality.py).
@@ -157,16 +161,19 @@ class ModelSpec(msgspec.Struct, frozen=True, kw_only=True):
     text: TextInput | None = None
     """The tokenizer of a network that takes plain text."""
     sampling_rate_hz: int = 0
-    """Sampling rate of the sounds, for a network whose input is audio samples. 0: the data are not
-    sounds.
+    """The sampling rate, for a network whose input is audio samples.
+
+    It is 0 if the data are not sounds.
     """
     standardises_sounds: bool = False
     metadata: dict[str, str] = {}
     origins: dict[str, str] = {}
     notes: tuple[str, ...] = ()
     warnings: tuple[str, ...] = ()
-    """Signs that the model's settings are wrong. `Manifest` (runtime/artifacts/manifest.py)
-    explains `standardises_sounds`, `metadata`, `origins` and `notes`.
+    """Signs that the model's settings are wrong.
+
+    `Manifest` (runtime/artifacts/manifest.py) explains `standardises_sounds`, `metadata`, `origins`
+    and `notes`.
     """
     fit: FitSpec = FitSpec(epochs=0)
     """Settings of the training.
@@ -213,9 +220,7 @@ class ModelSpec(msgspec.Struct, frozen=True, kw_only=True):
 
     @property
     def is_trained_here(self) -> bool:
-        """Whether building the model includes a training: of the network itself, or of a form other
-        than DENSE.
-        """
+        """Whether building the model trains the network itself, or a form other than DENSE."""
         return self.has_labels and (
             self.fit.epochs > 0 or any(parse_variant(name).form != DENSE for name in self.variants)
         )

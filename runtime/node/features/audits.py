@@ -1,5 +1,6 @@
-"""The auditor of a device: it computes a sample of the degraded responses again exactly, and
-withdraws a choice that has collapsed.
+"""The auditor of a device, which recomputes a sample of the degraded responses exactly.
+
+It withdraws a lossy choice whose agreement has collapsed.
 
 An audit is a request of the device itself, with the privacy limit of the original. It waits until
 the machines are idle, and gives way to requests. But a site degrades when it is busy, so after many
@@ -46,14 +47,15 @@ from drlctl.runtime.transport.codecs.payload import Payload, unpack
 SAMPLED_SHARE = 0.2
 MAX_WAITING = 4
 URGENT_AFTER, BLIND_AFTER = 40, 200
-"""Numbers of degraded responses without an audit after which the next one is urgent, and after
-which the device reports a risk.
+"""Limits on the number of degraded responses without an audit.
 
-The first shrinks as the suspicion of a choice grows.
+After URGENT_AFTER, the next audit is urgent. That limit shrinks as the suspicion of a choice grows.
+After BLIND_AFTER, the device reports a risk.
 """
 MAX_DELAY = 10
-"""An urgent audit that needs the device waits for a gap between requests, but at most for this many
-more degraded responses.
+"""The most degraded responses for which an urgent audit waits for a gap between requests.
+
+Only an audit that needs the device waits.
 """
 UNKNOWN_AGREEMENT = 0.5
 """Expected of a choice that the build has not measured."""

@@ -1,5 +1,6 @@
-"""The result cache of a node: it has a request's input fingerprinted, looks its response up, and
-stores the computed one.
+"""The result cache of a node.
+
+It has a request's input fingerprinted, looks up its response, and stores the computed one.
 
 An entry's key has two parts. The question is all that determines a response besides the input, such
 as model, variant and exit. The fingerprint is a digest of the input, and perhaps a sketch: a few

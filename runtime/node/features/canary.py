@@ -1,5 +1,4 @@
-"""Assign each request of a device to a release, which determines the model's version and the
-policy.
+"""Assigns each request of a device to a release, which determines model version and policy.
 
 In a canary, the release in use and the candidate take turns. A turn is a period in which one of
 them gets the requests, and the controller announces it. After MAX_TURN_REQUESTS in one turn the
@@ -27,8 +26,7 @@ class Policies:
     def __init__(self, releases: Releases) -> None:
         self._releases = releases
         self._counted: tuple[object, int] = (None, 0)
-        """The `_turn_key` of the last request in a canary, and the number of requests with that
-        key.
+        """The `_turn_key` of a canary's last request, and the number of requests with that key.
 
         Another key starts again from 0.
         """

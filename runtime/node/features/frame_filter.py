@@ -36,7 +36,9 @@ MAX_OUTPUT_BYTES = 64 << 20
 
 
 class StreamName(NamedTuple):
-    """Streams of different clients, tenants, models or versions are separate, even if they have the
+    """The identity of a stream.
+
+    Streams of different clients, tenants, models or versions are separate, even if they have the
     same name.
     """
 

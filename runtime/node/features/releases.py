@@ -47,12 +47,14 @@ RETRY_S, LONGEST_RETRY_S = 2.0, 60.0
 The pause doubles. The disk may have room by then.
 """
 LINGER_S = 10.0
-"""Time for which a model version that no release names is kept after its last use, so that a late
-device is still served.
+"""How long a model version that no release names is kept after its last use.
+
+A device that is late is thus still served.
 """
 HANDOVER_S = 2.0
-"""Time for which a replaced release stays available, so that busy clients hear of the next version
-before theirs is refused.
+"""How long a replaced release stays available.
+
+Busy clients thus hear of the next version before theirs is refused.
 """
 
 
@@ -235,8 +237,9 @@ class Releases(Extension):
     def on_loaded(
         self, event: ReleaseLoaded, models: Mapping[str, HostedModel]
     ) -> list[Instruction]:
-        """Handle the end of a load: the release is ready with `models`, or it has failed and is
-        tried again later.
+        """Handle the end of a load.
+
+        Either the release is ready with `models`, or it has failed and is tried again later.
         """
         was_cancelled = self._is_cancelled
         self.loading = None

@@ -74,18 +74,14 @@ PINGS_PER_REPORT = 3
 MAX_ORIGINS_BYTES = 32 * 1024
 """Half of the largest header of a message. A usual origin has 800 bytes."""
 MAX_HELD, MAX_AT_ONCE = 256, 4
-"""Reports that a device holds while its controller is away, and how many of those it then sends at
-once.
-"""
+"""How many reports a device holds while its controller is away, and then sends at once."""
 FREE_DEBT = 0.05
 """While the traffic's debt is below this limit, reports include all requests.
 
 The debt, 0..1, grows while traffic exceeds its goal.
 """
 SCARCE_S = 30.0
-"""The uplink counts as scarce for this long after it was congested, or a request had to wait for
-it.
-"""
+"""How long the uplink counts as scarce after it was congested, or a request had to wait for it."""
 SCARCE_SHARE = 0.01
 """The share of a scarce uplink that reports of all requests may take.
 
@@ -138,15 +134,18 @@ def take_records(
 
 
 class Outbox:
-    """Keeps the reports of ended requests while the controller is away, so that its counts and
-    records include the outage.
+    """Keeps the reports of ended requests while the controller is away.
+
+    The controller's counts and records thus include the outage.
     """
 
     def __init__(self) -> None:
         self.held: deque[tuple[float, DeviceReport]] = deque(maxlen=MAX_HELD)
         self._asked_at_s = math.inf
-        """When the first unanswered report was sent. inf: all are answered. -inf: the connection
-        has ended, so the controller is away.
+        """When the first unanswered report was sent.
+
+        It is inf if all are answered. It is -inf if the connection has ended, so that the
+        controller is away.
         """
 
     def on_response(self) -> None:
@@ -223,8 +222,9 @@ def summarise_outcome(request_id: int, outcome: Outcome, *, is_decided_once: boo
 
 
 class ServerReports(Extension):
-    """Reports a server's release and health to the controller at this address: once a second, and
-    when its releases change.
+    """Reports a server's release and health to the controller at this address.
+
+    It reports once a second, and whenever its releases change.
     """
 
     handles = (Rollout, ReleaseLoaded, ConnectionChanged, Tick)
@@ -298,8 +298,9 @@ class DeviceReports(Extension, RequestHook[DeviceRequest]):
         The next report with requests tells their number.
         """
         self._details_at_s = self._state_at_s = self._omitted_at_s = -math.inf
-        """When the budget next allows a report with requests, and one without; and when requests
-        were last left out.
+        """When the budget next allows a report with requests, and a report without them.
+
+        The third time is when requests were last left out.
         """
 
     def on_outcome(
@@ -493,7 +494,7 @@ class DeviceReports(Extension, RequestHook[DeviceRequest]):
 
     @property
     def drift(self) -> tuple[Drift, ...]:
-        """The drift that the fallbacks of the policies in use have detected, the most severe first."""
+        """The drift that the fallbacks of the policies in use have detected, most severe first."""
         parts = [
             part for policy in self._policies.present.values() for part in policy.fallback.drift
         ]
@@ -513,9 +514,7 @@ class DeviceReports(Extension, RequestHook[DeviceRequest]):
         return ()
 
     def _summarise_state(self, at_s: float) -> object:
-        """A value that differs whenever the state has changed in a way that the controller should
-        hear of at once.
-        """
+        """A value that changes with any state of which the controller should hear at once."""
         node = self._node
         routes = [(route.edge, route.state) for route in self._report_routes(at_s)]
         return (

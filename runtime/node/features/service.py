@@ -1,5 +1,4 @@
-"""The service of an edge: the offers with which it describes itself to devices, and the move of its
-devices to another edge.
+"""The service of an edge: its offers to devices, and the move of its devices to another edge.
 
 A device sends OfferQuery, and gets an Offer with the edge's models and load. A move copies no
 models, as all edges of a site have the same. A release names the move. The old edge's offers then
@@ -47,8 +46,9 @@ class Service(Extension):
         self._node = node
         self._releases = releases
         self._devices: dict[bytes, tuple[str, float]] = {}
-        """Peer -> name of a device that uses this edge, and until when that holds without another
-        question; the oldest first.
+        """For each peer that uses this edge, the device's name and when that knowledge expires.
+
+        Another query renews it. The oldest entry comes first.
         """
         self.moved_to = releases.present.moved_to
         """The address to which this edge sends its devices, if its service has moved."""
@@ -120,7 +120,7 @@ class Service(Extension):
         return {device: name for device, (name, until_s) in self._devices.items() if at_s < until_s}
 
     def release(self, peer: bytes, at_s: float) -> None:
-        """Forget a device that no longer uses this edge, and the devices that have fallen silent."""
+        """Forget a device that no longer uses this edge, and those that have fallen silent."""
         self._devices.pop(peer, None)
         while self._devices and at_s >= next(iter(self._devices.values()))[1]:
             del self._devices[next(iter(self._devices))]

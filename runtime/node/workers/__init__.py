@@ -1,1 +1,1 @@
-"""The worker process of a node, its supervisor (start with supervisor.py), and the release loader."""
+"""A node's worker process, its supervisor (start with supervisor.py), and the release loader."""

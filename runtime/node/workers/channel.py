@@ -81,8 +81,9 @@ class StartSlots(Struct, tag=True):
 
 
 class Poll(Struct, tag=True):
-    """Start the speed measurements that are due (`SpeedMeter.report_speeds`), and report the
-    status.
+    """Start the speed measurements that are due, and report the status.
+
+    See `SpeedMeter.report_speeds`.
     """
 
     may_repeat: bool = False
@@ -109,8 +110,9 @@ class EngineStatus(Struct):
 
 
 class WorkerStatus(Struct):
-    """The engines by key, the speeds by version, and the peak memory that the process has needed
-    beyond what it has inherited.
+    """The engines by key, the speeds by version, and the peak memory of the process.
+
+    The memory excludes what the process has inherited.
     """
 
     engines: dict[str, EngineStatus] = {}

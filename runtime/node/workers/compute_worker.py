@@ -1,5 +1,6 @@
-"""The computation of jobs in a worker process, and the thread of a node that delays messages on
-emulated links.
+"""Computes jobs in a worker process.
+
+This module also has the thread with which a node delays messages on emulated links.
 
 A job is a Run, which is one request's segment, or a RunBatch, whose rows are several Runs of the
 same segment. It has three steps: decode the input, run the stages, and encode the output
@@ -54,8 +55,9 @@ NOT_DECODED = Timing(0.0, 0.0)
 
 
 class _Ran(NamedTuple):
-    """The outputs for each input of a job's segment, the exit that gave them, and the reference
-    seconds of all at the typical size.
+    """The outputs of a job's segment for each input, and the exit that gave them.
+
+    `reference_s` is the reference time of all inputs together, at the typical size.
     """
 
     outputs: list[list[np.ndarray]]

@@ -1,5 +1,6 @@
-"""The fork server: an idle process with all imports done, which forks a worker process within
-milliseconds.
+"""The fork server, which forks a worker process within milliseconds.
+
+It is an idle process with all imports done.
 
 A process with threads cannot fork safely, so a node forks this server first. `multiprocessing`
 would import everything again. When its socket closes, as it does even if the node is killed, the
@@ -75,7 +76,7 @@ class ForkServer:
             return int(self._channel.receive())
 
     def end(self, pid: int) -> int:
-        """Kill a worker if it still runs, and return its exit code, which is negative for a signal."""
+        """Kill a worker if it still runs, and return its exit code (negative for a signal)."""
         with self._lock, suppress(OSError):
             # Whatever has suspended the worker must not stall the caller.
             os.kill(self._pid, signal.SIGCONT)

@@ -52,8 +52,9 @@ class Inspector:
         )
 
     def _pace(self, job: Inspect, started_at_s: float) -> None:
-        """Wait until the emulated tier would be done, based on the shortest such inspection, so
-        that host noise is not multiplied.
+        """Wait until the emulated tier would be done.
+
+        The time is based on the shortest such inspection, so that host noise is not multiplied.
         """
         what = (job.digest, job.sketcher is not None, job.thumbnail_side)
         key = (job.payload.specs, job.payload.codec, *what)

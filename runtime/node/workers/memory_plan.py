@@ -16,9 +16,10 @@ RESERVE_BYTES = 32 << 20
 """Memory that stays free for policies and requests."""
 NUM_FAST_COPIES = 4
 LOADING_COPIES = 2.3
-"""Further copies while a variant loads: the content of its file, and the stage that is being
-optimised. The peak of a process had 1.2 for DistilBERT, 1.3 for ViT-B in int8, and 2.2 for
-ResNet-50.
+"""The further copies of a variant's weights while it loads.
+
+They are the content of its file, and the stage that is being optimised. The peak of a process had
+1.2 for DistilBERT, 1.3 for ViT-B in int8, and 2.2 for ResNet-50.
 """
 ACTIVATION_FACTOR = 8
 """The tensors of a run, as a multiple of those at the largest partition point.
@@ -51,8 +52,9 @@ def plan_memory(
     later_bytes: int = 0,
     unavailable: Sequence[str] = (),
 ) -> MemoryPlan:
-    """Add each wanted variant that fits: the full model first, then the others by their agreement
-    with it.
+    """Add each wanted variant that fits into memory.
+
+    The full model comes first, and then the others by their agreement with it.
 
     Lossy variants are compact. So is the full model, unless its further copies leave room for them,
     and for the `later_bytes` of weights of the release's other models. A small variant is always

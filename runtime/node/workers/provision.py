@@ -28,8 +28,9 @@ from drlctl.runtime.transport.sockets import Context
 
 
 class Provision:
-    """Provides a node with its models: it fetches their files into `store`, and lets the worker
-    process load them.
+    """Provides a node with its models.
+
+    It fetches their files into `store`, and lets the worker process load them.
 
     It loads the models of the configuration's folders at once. Raises UnknownModel for a folder
     that is missing or damaged.
@@ -49,11 +50,11 @@ class Provision:
     def plan(
         self, manifests: Sequence[Manifest], allowance: Allowance, *, can_fetch: bool
     ) -> list[MemoryPlan]:
-        """What to load of each model of a release: the allowed variants, and on a real device only
-        those that fit.
+        """Plan which variants of each model of a release to load.
 
-        The first model comes first. Without `can_fetch`, a device leaves out the variants that it
-        has never fetched.
+        These are the allowed variants, and on a real device only those that fit. The first model
+        comes first. Without `can_fetch`, a device leaves out the variants that it has never
+        fetched.
         """
         if self._config.tier != "device" or self._config.machine.emulated:
             return [

@@ -1,5 +1,6 @@
-"""The thread of a node that fetches, verifies and loads the releases of its controller, and keeps
-the one in use for the next start.
+"""The thread of a node that fetches, verifies and loads the releases of its controller.
+
+It also keeps the release in use for the next start.
 
 The process calls `first` before it serves. Later, the state machine asks for LoadRelease and
 KeepRelease. Loading has these steps, and ends with a ReleaseLoaded:
@@ -72,13 +73,12 @@ log = logging.getLogger(__name__)
 START_PAUSE_S = 2.0
 """Time between two attempts of a node that cannot start without its controller's release."""
 NUM_CHILD_ATTEMPTS = 4
-"""Number of attempts after which a node gives up if its parent process waits for it, so that the
-parent can report the reason.
+"""The number of attempts after which a node gives up if its parent process waits for it.
+
+The parent can then report the reason.
 """
 REFILL_PERIOD_S = 10.0
-"""How often a device checks whether variants fit now, for example because an old version has been
-dropped.
-"""
+"""How often a device checks whether more variants fit, as they may once a version is dropped."""
 FAILED_REFILL_PAUSE_S = 3600.0
 REPAIR_PAUSE_S = 10.0
 """The shortest time between two checks of the models' files."""
@@ -96,7 +96,7 @@ Job = LoadRelease | KeepRelease | DropModel | Tick | Refill | Repair
 
 
 class Configurator(Protocol):
-    """Makes a node's configuration from the configuration in a release, and knows its membership."""
+    """Derives a node's configuration from that in a release, and knows the node's membership."""
 
     number: int
     """Number of the release from which the node has its configuration; 0 if it has the defaults."""
@@ -199,8 +199,10 @@ class ReleaseLoader(JobThread[Job, ReleaseLoaded]):
         super().submit(job)
 
     def tick(self, at_s: float) -> None:
-        """Let the thread write the release record and any unsaved files, load further variants, and
-        repair files, if that is due.
+        """Give the thread the work that is due.
+
+        It writes the release record and any unsaved files, loads further variants, and repairs
+        files.
         """
         if self.record.is_due(at_s) or self._unkept:
             self.submit(Tick(at_s=at_s))
@@ -222,8 +224,7 @@ class ReleaseLoader(JobThread[Job, ReleaseLoaded]):
         super().close()
 
     def first(self) -> ReleaseLoaded | None:
-        """The release with which the node starts: the one that it used last, or else the
-        controller's.
+        """Load the release with which the node starts: its last one, or else the controller's.
 
         Returns None without a controller. Otherwise it waits for the release, and reports failures
         to the log and the controller.
@@ -494,7 +495,9 @@ class ReleaseLoader(JobThread[Job, ReleaseLoaded]):
         allowance: Allowance,
         session: Session | None,
     ) -> dict[str, DevicePolicy]:
-        """A starting device that cannot run a custom policy uses the pretrained one that comes with
+        """Load the policy of each model.
+
+        A starting device that cannot run a custom policy uses the pretrained one that comes with
         it.
         """
         policies = {}

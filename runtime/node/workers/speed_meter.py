@@ -45,12 +45,15 @@ NUM_FULL = 2
 Later ones are single runs, as are those of a node in use.
 """
 SLOW_FACTOR, CHECK_S, DEVICE_CHECK_S = 2.0, 0.4, 5.0
-"""A node in use that is SLOW_FACTOR times slower than at its fastest is checked every CHECK_S, or
-DEVICE_CHECK_S on a device.
+"""When the speed of a slow node in use is checked.
+
+A node is slow if it is SLOW_FACTOR times slower than at its fastest. It is checked every CHECK_S,
+or every DEVICE_CHECK_S on a device.
 """
 DEVICE_CHECK_FACTOR = 20
-"""A device pauses for this multiple of a check's duration, because checks take the processor from
-applications that compute there.
+"""A device pauses for this multiple of a check's duration.
+
+Checks take the CPU from applications that compute there.
 """
 COMPUTE_BOUND_S = 0.05
 """A CPU tries no batches of a model that takes longer.
@@ -140,9 +143,7 @@ class SpeedMeter:
         is_alone: bool,
         is_whole: bool = True,
     ) -> None:
-        """Add the timings of a request's stages and decoding to the speed estimate of the engine's
-        model version.
-        """
+        """Add a request's timings to the speed estimate of the engine's model version."""
         at_s = time.perf_counter()
         if stages.reference_s:
             self._computed_at_s = at_s
@@ -199,8 +200,10 @@ class SpeedMeter:
         return replace(speed, **version.batches._asdict())
 
     def _find_versions(self) -> None:
-        """Follow the engines: add new versions, forget dropped ones, and measure anew after a
-        change of an engine's setup.
+        """Follow the engines' changes.
+
+        This adds new versions, forgets dropped ones, and measures anew after an engine's setup has
+        changed.
         """
         engines = {engine.manifest.version: engine for engine in list(self._engines.values())}
         self._versions = {
@@ -214,8 +217,9 @@ class SpeedMeter:
     def _start_due(
         self, speeds: dict[str, Speed], at_s: float, *, may_repeat: bool, is_needed: bool
     ) -> None:
-        """Start to measure a version that was never measured, or else the stale one with the oldest
-        measurement.
+        """Start to measure a version that is due.
+
+        That is one that was never measured, or else the stale one with the oldest measurement.
         """
         for name, version in sorted(self._versions.items(), key=lambda item: item[1].measured_at_s):
             speed = speeds.get(name)

@@ -1,5 +1,6 @@
-"""Runs a node's jobs in its worker process, replaces that process when it dies or hangs, and finds
-who is to blame.
+"""Runs a node's jobs in its worker process.
+
+It replaces that process when it dies or hangs, and finds who is to blame.
 
     what happens to the process                     its jobs
     it crashes, or is killed                        they are retried, each alone on the node
@@ -65,15 +66,14 @@ from drlctl.runtime.node.workers.crash_history import CrashHistory
 from drlctl.runtime.node.workers.fork_server import FORK_SERVER
 
 GRACE_S = 1.0
-"""The grace period, in which a cancelled job must stop, is this time plus that for loading the
-models, which a kill would cost.
+"""The fixed part of the grace period, in which a cancelled job must stop.
+
+The time for loading the models, which a kill would cost, is added to it.
 """
 SILENT_PERIODS = 3
 """Grace periods in which an inspection must end, and a Poll must be answered."""
 ISOLATED_PERIODS = 6
-"""Grace periods for which a suspect keeps the node to itself, for each process that it may have
-ended.
-"""
+"""The grace periods for which a suspect has the node to itself, per process it may have ended."""
 FROZEN_S = 3.0
 """A longer time without a call of `watch` means that the whole machine was suspended."""
 CALL_S = 600.0

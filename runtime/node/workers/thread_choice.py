@@ -10,8 +10,9 @@ import statistics
 from collections import deque
 
 NUM_KEPT = 5
-"""Number of recent durations whose median is compared, kept separately for one thread and for
-several.
+"""The number of recent durations whose median is compared.
+
+They are kept separately for one thread and for several.
 """
 NUM_FIRST = 3
 """Number of runs with one thread, and with several, before the first choice."""

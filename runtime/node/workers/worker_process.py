@@ -1,5 +1,6 @@
-"""The program of a worker process, which has a node's engines, and does all its decoding and
-inference.
+"""The program of a worker process, which holds a node's engines.
+
+It does all of the node's decoding and inference.
 
 Its threads share the weights and any accelerator. Each reads its own channel (channel.py), so a job
 passes through no other thread. The process has no orderly exit: it is killed, or ends at once when
@@ -71,16 +72,18 @@ DEVICE_NICENESS = 5
 Else it reads acknowledgements late, and takes a fast link for slow.
 """
 CHECK_PERIOD_S, CHECK_PAUSE_FACTOR = 2.0, 20
-"""The shortest pause between two checks of backends and failed accelerators, in seconds and as a
-multiple of a check's CPU time.
+"""The shortest pause between two checks of backends and failed accelerators.
+
+It is given in seconds, and as a multiple of a check's CPU time.
 """
 CLEAR_ERRORS = (MemoryError, RunCancelled, UnknownModel, InvalidImage)
 """The errors of a job that say nothing about whether the machine can compute."""
 
 
 def run_and_exit(function: Callable[..., object], *arguments: object) -> NoReturn:
-    """Call a function, and end the whole process with it, without the exit handlers of the process
-    from which it was forked.
+    """Call a function, and then end the whole process.
+
+    The exit handlers of the process from which it was forked do not run.
     """
     try:
         with suppress(ConnectionError):  # the node has ended
@@ -98,8 +101,9 @@ def receive_socket(connection: socket.socket) -> socket.socket | None:
 
 
 def serve_node(connection: socket.socket) -> None:
-    """Be the worker of the node that sends its calls on this socket, after the sockets of the other
-    channels.
+    """Serve as the worker of the node at the other end of this socket.
+
+    The node first sends the sockets of the other channels on it, and then its calls.
     """
     with suppress(OSError):  # when memory runs out, Linux then kills this process, and not the node
         Path("/proc/self/oom_score_adj").write_text("1000")

@@ -64,8 +64,9 @@ def to_number(text: str, place: str, column: str, *, most: float = math.inf) -> 
 
 
 def read_rows(path: Path, where: Mapping[str, str]) -> list[CsvRow]:
-    """The rows of a CSV file, possibly compressed with gzip, whose cells have the values of
-    `where`.
+    """Read the rows of a CSV file whose cells have the values of `where`.
+
+    The file may be compressed with gzip.
 
     Raises InvalidTable if the file cannot be read, a row has too few or too many cells, or no row
     is left.

@@ -1,5 +1,6 @@
-"""Read a CSV table with the measured times and sizes of a model's blocks, which are consecutive
-parts of its network.
+"""Reads a CSV table with the measured times and sizes of a model's blocks.
+
+Blocks are consecutive parts of its network.
 
 The table has the following columns, or a TableConfig maps its own columns to them.
 
@@ -103,8 +104,9 @@ def find_tier(name: str, config: TableConfig, place: str) -> Tier | None:
 
 
 def _check_machines(used: list[tuple[CsvRow, BlockMeasurement]]) -> None:
-    """Raise InvalidTable if a column `machine` names two machines for one tier and variant, whose
-    times would be averaged.
+    """Raise InvalidTable if a column `machine` names two machines for one tier and variant.
+
+    Their times would be averaged.
     """
     first: dict[tuple[Tier | None, str], str] = {}
     for row, found in used:

@@ -1,5 +1,4 @@
-"""Synthetic right and wrong predictions for single inputs, consistent with the accuracies and exit
-rates in a table.
+"""Synthetic predictions for single inputs that match a table's accuracies and exit rates.
 
 A table has only shares, but a profile needs to know for each input which exits answer it correctly,
 and at which exit it leaves. So this module invents NUM_INPUTS inputs with those shares. An input
@@ -20,8 +19,10 @@ NUM_INPUTS = 5000
 
 
 def make_predictions(exits: Sequence[ExitShares]) -> tuple[tuple[str, ...], str]:
-    """(for each exit a character per input: 1 right, 0 wrong; a digit per input: the exit at which
-    it leaves).
+    """Invent which exits predict each input correctly, and where each input leaves.
+
+    The first result has a string for each exit, with a character per input: 1 for correct and 0 for
+    wrong. The second has a digit per input, which is the exit at which it leaves.
 
     Inputs are ordered by the exit at which they leave. At each exit, three groups have their own
     share of correct predictions: the inputs that leave there, later, and earlier. Within a group,

@@ -1,5 +1,6 @@
-"""Read a CSV table of a network's measured times and sizes, from which a profile is made without
-running the model.
+"""Reads a CSV table of a network's measured times and sizes.
+
+A profile is made from such a table without running the model.
 
 A block is the table's word for a stage. A table has drlctl's own columns (own_form.py), or the form
 of one of these publications, which its columns reveal:
@@ -83,8 +84,10 @@ def _read_scission(rows: list[CsvRow], config: TableConfig) -> list[BlockMeasure
 
 
 def _read_dynasplit(rows: list[CsvRow], config: TableConfig) -> list[BlockMeasurement]:
-    """Each row is a whole request: an edge board (here the device) runs the first `layer` blocks,
-    and a server (here the edge) the rest.
+    """Read a table of DynaSplit, in which each row is a whole request.
+
+    An edge board (here the device) runs the first `layer` blocks, and a server (here the edge) runs
+    the rest.
 
     A variant is a setting of the hardware: MHz of the board, its accelerator, and whether the
     server uses its GPU.
@@ -139,8 +142,10 @@ _SPLITRL_INPUT_BYTES = 8 * 3 * 224 * 224 * 4
 
 
 def _read_splitrl(rows: list[CsvRow], config: TableConfig) -> list[BlockMeasurement]:
-    """Each row is a whole request: the first machine (here the device) runs the blocks up to the
-    split point, and the edge the rest.
+    """Read a table of SplitRL, in which each row is a whole request.
+
+    The first machine (here the device) runs the blocks up to the split point, and the edge runs the
+    rest.
     """
     rows = select_model_rows(rows, "{Model name}", config)
     last = 1 + max(int(row.number("Split point")) for row in rows)
@@ -220,7 +225,10 @@ def _read_portend(rows: list[CsvRow], config: TableConfig) -> list[BlockMeasurem
 
 
 def _read_portend_bytes(path: Path, model: str) -> list[int]:
-    """Bytes at each cut but the last, from the shapes in a text file: `---   MODEL  DATA`, then `{0: torch.Size([1, 3, 32, 32]), ...}`."""
+    """Read the bytes at each cut but the last from the shapes in a text file.
+
+    The file has `--- MODEL DATA`, and then `{0: torch.Size([1, 3, 32, 32]), ...}`.
+    """
     try:
         text = path.read_text(encoding="utf-8")
     except OSError as exc:

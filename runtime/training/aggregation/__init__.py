@@ -52,8 +52,9 @@ class Aggregator(msgspec.Struct, frozen=True, kw_only=True):
         state: ServerState,
         num_trained: int | None = None,
     ) -> tuple[Vector, ServerState]:
-        """New global weights, float32 [P], and the next state, from the accepted updates of one
-        round.
+        """Aggregate the accepted updates of one round.
+
+        Returns the new global weights, float32 [P], and the next state.
 
         Values after the first `num_trained` are running statistics; by default there are none.
         Raises InvalidInput for too few updates, and InvalidTensor for updates that differ in shape

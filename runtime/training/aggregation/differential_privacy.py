@@ -1,5 +1,6 @@
-"""Client-level differential privacy: clip updates, add Gaussian noise to their sum, and account for
-the privacy loss.
+"""Client-level differential privacy.
+
+It clips the updates, adds Gaussian noise to their sum, and accounts for the privacy loss.
 
     sensitivity of a sum of clipped updates      C                   (one client joins or leaves)
     with running statistics                      C / sqrt(2) for them, and as much for the gradients: together C

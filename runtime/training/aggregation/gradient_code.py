@@ -1,5 +1,4 @@
-"""Gradient coding: the exact sum over all parts of the data, from the replies of any n - s of n
-clients.
+"""Gradient coding, which gets the exact sum over all data from any n - s of n clients.
 
 Client i holds the parts i, i + 1, ..., i + s (modulo n) and sends one combination of their updates.
 Source: Tandon et al., "Gradient Coding", ICML 2017, algorithm 2 (cyclic repetition). Its random
@@ -20,8 +19,9 @@ from drlctl.runtime.training.aggregation.update import Update
 
 
 def make_encoding(num_clients: int, tolerated: int) -> np.ndarray:
-    """The factor of each part in each client's combination: float64 [n, n], with s + 1 values other
-    than zero in a row. 1 <= s < n.
+    """The factor of each part in each client's combination, float64 [n, n].
+
+    Each row has s + 1 values other than zero, where 1 <= s < n.
     """
     index = np.arange(num_clients)
     ends = np.where((index == 0) | (index == num_clients - 1), 0.5, 1.0)

@@ -1,5 +1,6 @@
-"""Over-the-air aggregation, MODELLED: clients send their updates at the same time as analog
-signals, which add up at the receiver.
+"""Over-the-air aggregation, which is MODELLED.
+
+Clients send their updates at the same time as analog signals, which add up at the receiver.
 
 Each client's channel fades anew in every round (Rayleigh) and is known to the client, which
 compensates it. Clients in a deep fade stay silent. The others use one common scale, chosen so that
@@ -38,9 +39,7 @@ def fade(num_clients: int, rng: np.random.Generator) -> tuple[np.ndarray, np.nda
 def receive(
     updates: Sequence[Update], spec: AirSpec, rng: np.random.Generator, num_trained: int
 ) -> tuple[Update, AirCost]:
-    """The server's view of a round: the noisy mean of the updates that were sent, and the MODELLED
-    durations.
-    """
+    """The noisy mean of a round's updates as the server receives it, and the MODELLED durations."""
     gains, sends = fade(len(updates), rng)
     sent = [update for update, is_sent in zip(sort_updates(updates), sends, strict=True) if is_sent]
     mean = weighted_mean(sent)

@@ -18,9 +18,7 @@ Raises InvalidTensor for arrays that `stack` refuses.
 
 
 def sort_updates(updates: Sequence[Update]) -> list[Update]:
-    """The updates sorted by client name, because float sums depend on the order and results must
-    not.
-    """
+    """Sort updates by client name, because float sums depend on the order and results must not."""
     return sorted(updates, key=lambda update: update.header.client)
 
 
@@ -44,8 +42,9 @@ def stack(updates: Sequence[Update]) -> np.ndarray:
 
 
 def slice_updates(updates: Sequence[Update], part: slice) -> list[Update]:
-    """The updates restricted to a slice of their values: those with gradients, or the running
-    statistics.
+    """Restrict the updates to a slice of their values.
+
+    The slice has either the values with gradients, or the running statistics.
     """
     return [replace(update, delta=update.delta[part]) for update in updates]
 
@@ -85,10 +84,10 @@ def trimmed_mean(updates: Sequence[Update]) -> Vector:
 
 
 def compute_krum_scores(vectors: np.ndarray, num_attackers: int) -> np.ndarray:
-    """For each row of [K, P], the sum of squared distances to its K - f - 2 (at least 1) nearest
-    neighbours: [K].
+    """The Krum score of each row of [K, P], for which lower is better.
 
-    Lower is better.
+    It is the sum of squared distances to the row's K - f - 2 nearest neighbours, but at least to
+    one. The result is [K].
     """
     num_neighbours = min(max(len(vectors) - num_attackers - 2, 1), len(vectors) - 1)
     squared = np.stack([np.square(vectors - vector).sum(axis=1) for vector in vectors])

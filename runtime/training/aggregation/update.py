@@ -29,8 +29,9 @@ Defect = Literal["wrong_shape", "wrong_dtype", "not_finite"]
 
 
 class Update(msgspec.Struct, frozen=True, kw_only=True):
-    """One client's contribution to one round: its local weights minus the global ones that it
-    started from.
+    """One client's contribution to one round.
+
+    It is the client's local weights minus the global ones that it started from.
 
     The array is not validated here, so that an invalid one can be refused with a reason
     (`find_defect`).
@@ -40,8 +41,9 @@ class Update(msgspec.Struct, frozen=True, kw_only=True):
     delta: Vector
     """Float32 [P]. With secure aggregation, masked uint32 [P]."""
     estimate: tuple[float, float, Vector] | None = None
-    """For adaptive tau: the client's rho and beta, and a sketch of its gradient at the global
-    weights.
+    """For adaptive tau, the client's rho and beta, and a sketch of its gradient.
+
+    The gradient is taken at the global weights.
     """
 
 
@@ -52,10 +54,10 @@ def compute_shares(updates: Sequence[Update]) -> np.ndarray:
 
 
 def cap_claimed_examples(claims: Mapping[str, int], max_claim: int) -> dict[str, int]:
-    """Client -> the number of examples that counts as its weight, because a client may claim any
-    number.
+    """The number of examples that counts as each client's weight.
 
-    A claim is capped at `max_claim` times the lower median of the other claims; 0 sets no cap.
+    A client may claim any number, so a claim is capped at `max_claim` times the lower median of the
+    other claims. 0 sets no cap.
 
     With K clients, the share of one is at most max_claim / (max_claim + K - 1) if the others have
     equal numbers.
@@ -93,9 +95,7 @@ def _is_measured(value: float) -> bool:
 
 
 def has_sound_metrics(metrics: Mapping[str, float]) -> bool:
-    """Whether the metrics have a loss that is a finite float32, and only possible measurements
-    besides.
-    """
+    """Whether the loss is a finite float32, and all other metrics are possible measurements."""
     others = (value for name, value in metrics.items() if name != "loss")
     return abs(metrics.get("loss", math.nan)) <= MAX_LOSS and all(map(_is_measured, others))
 
@@ -117,10 +117,10 @@ def read_vector(payload: Payload, num_parameters: int) -> Vector | None:
 
 
 def pool_metrics(headers: Sequence[UpdateHeader], has_traffic: bool) -> dict[str, float]:
-    """The metrics of clients that worked in parallel: the mean loss, the longest times, and the
-    total costs.
+    """Pool the metrics of clients that worked in parallel.
 
-    `has_traffic`: whether they report bytes that the server cannot count itself.
+    The result has the mean loss, the longest times, and the total costs. `has_traffic` says whether
+    the clients report bytes that the server cannot count itself.
     """
     losses = [header.metrics["loss"] for header in headers]
     pooled = {
@@ -141,8 +141,9 @@ def pool_metrics(headers: Sequence[UpdateHeader], has_traffic: bool) -> dict[str
 
 
 def chain_metrics(steps: Sequence[Mapping[str, float]]) -> dict[str, float]:
-    """The pooled metrics of consecutive steps as one: the last loss, the worst serving latency, and
-    the sums of the others.
+    """Combine the pooled metrics of consecutive steps.
+
+    The result has the last loss, the worst serving latency, and the sums of the others.
     """
     # So the node above accepts them.
     sums = {name: min(sum(step[name] for step in steps), MAX_MEASURED) for name in steps[0]}

@@ -42,9 +42,7 @@ class ReceivedExamples:
         return Held(num=num, total=self._totals.get(client, 0))
 
     def count_all_held(self) -> dict[str, Held]:
-        """Client -> its number of received examples and its total, for every client that has sent
-        examples.
-        """
+        """The numbers of received and of all examples, for each client that has sent some."""
         return {client: self.count_held(client) for client in self._chunks}
 
     def add(self, client: str, first: int, total: int, chunk: Examples) -> int:
@@ -129,8 +127,9 @@ class ReceivedExamples:
 
 
 def _make_folder_name(client: str) -> str:
-    """The client's name as a folder name, without slashes or a leading dot, so that it cannot point
-    outside the job's folder.
+    """Turn a client's name into a folder name that cannot point outside the job's folder.
+
+    It has no slashes, and no leading dot.
     """
     name = quote(client, safe="")
     if name.startswith("."):

@@ -1,5 +1,4 @@
-"""Centralised training: the server fetches the clients' examples in chunks, and trains on all of
-them.
+"""Centralised training, in which the server fetches all examples in chunks and trains on them.
 
 Clients that finish their upload late are included from the next round on. The first record includes
 the upload.
@@ -45,8 +44,9 @@ class CentralServer(JobLoop):
         """Measurements since `_since_s`, the time of the last record or of the start."""
         self._since_s = node.now_s
         self._begin_by_s = math.inf
-        """Limit of the join deadline once a quorum has uploaded, so that no client can postpone
-        training for ever.
+        """The limit of the join deadline once a quorum has uploaded.
+
+        It keeps a client from postponing training for ever.
         """
         for name in node.clients:
             node.spawn(self._follow_client(name))
@@ -75,8 +75,9 @@ class CentralServer(JobLoop):
         return done.weights, self.make_record(clients, self.node.clients, metrics)
 
     async def _follow_client(self, name: str) -> None:
-        """Fetch the examples that are missing, and all of them anew if the client restarts with
-        another number.
+        """Fetch the examples that are missing.
+
+        If the client restarts with another number of examples, all are fetched anew.
         """
         node = self.node
         await wait_until(lambda: name in node.members)

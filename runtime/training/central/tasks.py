@@ -1,6 +1,4 @@
-"""Tasks of centralised training: pack a client's examples, store them at the server, train on all
-of them.
-"""
+"""Tasks of centralised training, which pack, store and train on the clients' examples."""
 
 from __future__ import annotations
 

@@ -1,5 +1,4 @@
-"""Trainers of centralised jobs: clients upload their examples, and the server trains on all of
-them.
+"""Trainers of centralised jobs, in which the server trains on all the clients' uploaded examples.
 
 A round is `tau` steps of K B examples, where K clients have uploaded theirs and B is the job's
 batch size. A federated round of K clients has as many sequential steps and as many examples, so

@@ -1,1 +1,1 @@
-"""Parts of all architectures: the base of roles, sending, progress, local steps, and checkpoints."""
+"""What all architectures share: roles, sending, progress, local steps, and checkpoints."""

@@ -33,8 +33,9 @@ from drlctl.runtime.transport.retry import RetransmissionTimer
 
 HEARTBEAT_S = 1.0
 FIRST_HEARTBEAT_S = 0.2
-"""Interval before the first call of a job on the clients' own data, whose server starts after its
-clients.
+"""The heartbeat interval before the first call of a job on the clients' own data.
+
+The server of such a job starts after its clients.
 """
 RETRY_S = 2.0
 """Minimum time before a call is sent again, because it may still be in transit."""
@@ -90,8 +91,9 @@ class JoinedClient:
 
 
 class JobNode(Coroutines):
-    """A node as the coroutines of a job see it: they `call` clients, `compute` in the training
-    thread, and register `handlers`.
+    """A node as the coroutines of a job see it.
+
+    They `call` clients, `compute` in the training thread, and register `handlers`.
     """
 
     def __init__(
@@ -141,8 +143,9 @@ class JobNode(Coroutines):
         self._replies: dict[str, tuple[Reply, Payload]] = {}
 
     def receive(self, event: Received) -> None:
-        """Handle a message of the job. runtime/core/permissions.py has checked its `client` against
-        the sender's key.
+        """Handle a message of the job.
+
+        runtime/core/permissions.py has checked its `client` against the sender's key.
         """
         match event.source, event.message:
             case "down", Join(client=name) as join if name in self.clients and join.num_examples:

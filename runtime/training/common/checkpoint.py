@@ -1,5 +1,4 @@
-"""A job's files in the folder of a node: the server's checkpoint, and a peer's weights after its
-last round.
+"""A job's files on a node: the server's checkpoint, and a peer's weights after its last round.
 
 rounds.json                  the ServerCheckpoint, from which a restarted server continues
 ATTEMPT.state.safetensors    the weights of that checkpoint
@@ -46,10 +45,10 @@ class ServerCheckpoint(msgspec.Struct, frozen=True, kw_only=True):
 def save_checkpoint(
     folder: Path, task: Save, arrays: Mapping[str, np.ndarray], files: Mapping[str, bytes]
 ) -> None:
-    """Write the weights with further `arrays`, and further `files` as ATTEMPT.NAME; then the
-    records; then remove older files.
+    """Save a checkpoint.
 
-    Raises OSError.
+    First the weights are written with the further `arrays`, and the further `files` as
+    ATTEMPT.NAME. The records follow, and then older files are removed. Raises OSError.
     """
     contents = {WEIGHTS_NAME: save({"weights": task.weights, **arrays}), **files}
     for name, data in contents.items():

@@ -1,5 +1,6 @@
-"""Runs the coroutines of a training job inside the node's state machine, without threads, I/O or a
-clock.
+"""Runs the coroutines of a training job inside the node's state machine.
+
+It needs no threads, I/O or clock.
 
 A coroutine suspends only in `wait_until`. The node calls `run` after each event, so a job runs
 alike on sockets and in virtual time.

@@ -55,11 +55,11 @@ def sign_invitation(terms: Terms, key: OwnKey | None) -> FitInvite:
 
 
 def read_invitation(keyring: Keyring | None, invite: FitInvite) -> Terms:
-    """The terms, if a trainer of this keyring has signed them within VALID_S of now, for a job on
-    the clients' own data.
+    """Read and verify the terms of an invitation.
 
-    Such a job sends no examples and no activations (NO_OWN_DATA in
-    runtime/messages/training_job.py). Raises NotAllowed.
+    Raises NotAllowed unless a trainer of this keyring has signed them within VALID_S of now, for a
+    job on the clients' own data. Such a job sends no examples and no activations (NO_OWN_DATA in
+    runtime/messages/training_job.py).
     """
     if (
         keyring is None
@@ -109,12 +109,11 @@ class Invitations:
         """
 
     def invite(self, session: bytes, invite: FitInvite) -> None:
-        """Pass the invitation on to the devices without a final reply to it, and tell the session
-        all replies so far.
+        """Pass an invitation on to the devices, and tell the session all replies so far.
 
-        `session`: the connection of the trainer's process that runs the job. A reply is final if
-        the device is ready or has refused. A newly signed invitation goes to all devices again. A
-        FitReport marks the end of the replies.
+        `session` is the connection of the trainer's process that runs the job. Devices with a final
+        reply are skipped, which means that they are ready or have refused. A newly signed
+        invitation goes to all devices again. A FitReport marks the end of the replies.
         """
         downstream = self._ports.downstream.peers
         known = self._answers if invite.terms == self._terms else {}

@@ -1,5 +1,6 @@
-"""Local training of one client between two aggregations: SGD steps on its own examples, from the
-global weights.
+"""Local training of one client between two aggregations.
+
+The client starts from the global weights, and takes SGD steps on its own examples.
 
     w <- w - lr u,   u <- m u + clip(grad F_i(w) + mu (w - w_global))
 
@@ -103,8 +104,9 @@ def _get_shapes(
 
 
 class GradientStatistics(msgspec.Struct, frozen=True, kw_only=True):
-    """Estimates for adaptive tau on one minibatch, from the client's weights before the aggregation
-    (w_i) and the global ones (w).
+    """Estimates for adaptive tau, on one minibatch.
+
+    They compare the client's weights before the aggregation (w_i) with the global ones (w).
 
     rho_i = |F_i(w_i) - F_i(w)| / ||w_i - w||, beta_i = ||grad F_i(w_i) - grad F_i(w)|| / ||w_i -
     w||, and delta_i = ||grad F_i(w) - grad F(w)||, for which the aggregator averages
@@ -130,8 +132,10 @@ class LocalResult(msgspec.Struct, frozen=True, kw_only=True):
     """Weight in the average: all examples of the client, whether the steps used them or not."""
     num_steps: int
     statistics: GradientStatistics | None = None
-    """None if not requested, in the client's first round, if its weights equal the global ones, or
-    if a value is not finite.
+    """The estimates for adaptive tau.
+
+    It is None if they were not requested, in the client's first round, if its weights equal the
+    global ones, or if a value is not finite.
     """
 
 

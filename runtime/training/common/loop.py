@@ -1,5 +1,6 @@
-"""The loop of every training job, on its server: rounds, retries, aggregation frequency (tau),
-evaluation, records and checkpoints.
+"""The loop of every training job, which runs on its server.
+
+It handles rounds, retries, the aggregation frequency (tau), evaluation, records and checkpoints.
 
 An architecture subclasses `JobLoop` and implements `run_round`. Start reading at `_train`.
 """
@@ -298,11 +299,10 @@ class JobLoop(ABC):
         return f"round {self.num_rounds + 1} waits for {', '.join(stalled)}: {STALLED}"
 
     def report(self, request_id: int, since_round: int) -> FitReport:
-        """The job's progress, with as many records after `since_round` as fit into a message, but
-        at least one.
+        """Report the job's progress, with the records after `since_round`.
 
-        One record always fits, because jobs with too many names are refused
-        (runtime/training/role_assignment.py).
+        It has as many records as fit into a message, but at least one. One record always fits,
+        because jobs with too many names are refused (runtime/training/role_assignment.py).
         """
         bare = FitReport(
             request_id=request_id,

@@ -80,10 +80,10 @@ def make_server_network(prepare: Prepare) -> nn.Module:
 
 
 def load_weights(network: nn.Module, weights: np.ndarray, frozen: np.ndarray) -> None:
-    """Write the P trained values and running statistics, and the F frozen values, both float32,
-    into the network.
+    """Write the trained and the frozen values into the network.
 
-    Raises InvalidTensor.
+    `weights` has the P trained values and running statistics, and `frozen` the F frozen values.
+    Both are float32. Raises InvalidTensor.
     """
     if tensors := flat.list_frozen(network):
         flat.fill(tensors, frozen)
@@ -163,8 +163,9 @@ def _make_preprocessing(facts: ModelFacts) -> Callable[[torch.Tensor], torch.Ten
 
 
 def return_logits(network: nn.Module, facts: ModelFacts) -> nn.Module:
-    """Add a hook so that the network returns a list with the logits of each exit, and return the
-    network.
+    """Add a hook that makes the network return a list of each exit's logits.
+
+    Returns the network.
     """
 
     def convert(_module: nn.Module, _inputs: object, reply: Any) -> list[torch.Tensor]:

@@ -1,5 +1,6 @@
-"""Large tensors of training jobs cross a connection in parts, so that requests and heartbeats pass
-between them.
+"""Sends the large tensors of training jobs in parts.
+
+Requests and heartbeats can pass between the parts.
 
 The parts go first, and then the message without its tensors. So the receiver checks its sender like
 that of any other message. Each connection moves one such message at a time in each direction.
@@ -96,8 +97,9 @@ class Parts:
         return bool(self._outgoing or self._incoming)
 
     def send(self, send: Send, at_s: float) -> list[Send]:
-        """What to send now: a small message itself, or the first parts of a large one if its
-        connection is free.
+        """Return what to send now.
+
+        That is a small message itself, or the first parts of a large one if its connection is free.
         """
         if count_frame_bytes(send.payload.frames) <= WHOLE_BYTES or send.payload.codec != IDENTITY:
             return [send]

@@ -1,5 +1,4 @@
-"""Sending messages of training jobs, over the same links and with the same energy model as
-requests.
+"""Sends the messages of training jobs, with the same links and energy model as requests.
 
 Nodes form a tree: `up` leads towards the cloud, and `down` towards the devices. A session is the
 connection of the command that runs a job. The methods do no I/O. They append `Send` instructions to

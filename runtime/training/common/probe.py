@@ -1,5 +1,4 @@
-"""Find out whether two hosts have the same code for a network, without sending its code or its
-weights.
+"""Finds out whether two hosts have the same code for a network, without sending code or weights.
 
 Both hosts give the network the same synthetic weights and the same synthetic example, and its
 replies are compared.
@@ -25,8 +24,9 @@ PERIOD = 65_537
 
 
 def probe_network(network: nn.Module, example: TensorSpec) -> tuple[float, ...]:
-    """Overwrite the weights of a job's network, and return its first logits; none if they are not
-    finite.
+    """Overwrite the weights of a job's network, and return its first logits.
+
+    There are none if they are not finite.
     """
     # numpy keeps this generator's values in all versions.
     noise = np.random.RandomState(0).uniform(-1, 1, PERIOD).astype(np.float32)

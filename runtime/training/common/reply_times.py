@@ -15,8 +15,9 @@ from statistics import median_low
 from drlctl.runtime.messages import CallId
 
 PATIENCE_ROUNDS = 3
-"""Usual round times without progress after which a client has stalled. Inference has priority
-over training, so a round can well take twice as long as the last one.
+"""The number of usual round times without progress after which a client has stalled.
+
+Inference has priority over training, so a round can well take twice as long as the last one.
 """
 MIN_PATIENCE_S = 20.0
 """As long as a client may be silent, so that short rounds survive a pause of a link or a host."""

@@ -1,5 +1,6 @@
-"""Tasks that a node gives its training thread in every kind of job (federated, split, gossip and
-others), and their results.
+"""Tasks that a node gives its training thread in every kind of job, and their results.
+
+The kinds include federated, split and gossip jobs.
 
 A job begins with `Prepare` and ends with `Forget`. In between, its server may `Save` its state. The
 weights are one vector float32 [P] of the values that training changes. The base is a vector float32

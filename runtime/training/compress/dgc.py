@@ -1,5 +1,6 @@
-"""`dgc`: Deep Gradient Compression, which sends one element in a thousand and corrects for
-momentum.
+"""Deep Gradient Compression (`dgc`), which sends one element in a thousand.
+
+It corrects for momentum.
 
     u <- m u + g          momentum correction: accumulate the velocity instead of the gradient
     v <- v + u            accumulated and not yet sent

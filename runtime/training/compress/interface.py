@@ -108,9 +108,7 @@ class Operator(Protocol):
 
 
 def check_update(vector: np.ndarray, state: CompressorState) -> None:
-    """Raise InvalidTensor unless the vector is finite float32 [n] with the state's number of
-    elements.
-    """
+    """Raise InvalidTensor unless the vector is finite float32 [n], with n as in the state."""
     if vector.dtype != np.float32 or vector.ndim != 1:
         raise InvalidTensor(
             f"an update must be float32 [n], got {vector.dtype}{list(vector.shape)}"
@@ -194,9 +192,7 @@ class UpdateCompressor:
         return self._operator.decode(compressed, num_elements)
 
     def for_rounds(self, num_rounds: int) -> UpdateCompressor:
-        """The same compressor with its schedule, if it has one, adapted to a job of `num_rounds` >=
-        1 rounds.
-        """
+        """Adapt the compressor's schedule, if it has one, to a job of `num_rounds` >= 1 rounds."""
         return self
 
 

@@ -1,5 +1,6 @@
-"""Sparsifiers: send only the largest elements, or random ones, and a Rice-coded mask of their
-positions.
+"""Sparsifiers, which send only the largest elements, or random ones.
+
+A Rice-coded mask gives their positions.
 
 Another operator encodes the kept values, so that sparse updates can also be quantised.
 """
@@ -85,8 +86,9 @@ class LargestK(_Sparsifier):
 
 
 class RandomK(_Sparsifier):
-    """k elements drawn without replacement and multiplied by n/k: unbiased, variance (n/k - 1)
-    ||v||^2.
+    """Sends k elements, drawn without replacement and multiplied by n/k.
+
+    The result is unbiased, with the variance (n/k - 1) ||v||^2.
 
     Sends the indices instead of the seed, because numpy does not guarantee the same draws in every
     version.

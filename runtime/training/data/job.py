@@ -42,8 +42,7 @@ class JobData(msgspec.Struct, frozen=True, kw_only=True):
 
 
 def load_job_data(job: FitJob) -> JobData:
-    """Load the examples with the preprocessing of the job's model, and divide them among its
-    clients.
+    """Load and preprocess the examples for the job's model, and divide them among the clients.
 
     Raises InvalidDataset for unreadable data, InvalidConfig for an impossible partition.
     """

@@ -1,5 +1,6 @@
-"""Labelled examples for the job of a model, preprocessed as for a request, and numbered by the
-job's classes.
+"""Labelled examples for the job of a model.
+
+They are preprocessed as for a request, and numbered by the job's classes.
 
     FOLDER/CLASS/NAME.jpg or .wav    as in runtime/models/datasets/folder.py; its parts for
                                      validation and tests are held back

@@ -23,8 +23,9 @@ def iid(labels: np.ndarray, num_clients: int, rng: np.random.Generator) -> Parti
 def dirichlet(
     labels: np.ndarray, num_clients: int, alpha: float, rng: np.random.Generator
 ) -> Partition:
-    """Parts of equal size with class shares q ~ Dirichlet(alpha p), where p are the class shares of
-    all labels [N].
+    """Divide the examples into parts of equal size, with class shares from Dirichlet(alpha p).
+
+    Here, p are the class shares of all labels [N].
 
     A large alpha approaches iid; a small one gives most clients a single class. Once a class is
     exhausted, the other shares are scaled up, so the last clients deviate most from their draw.
@@ -66,8 +67,9 @@ def dirichlet(
 def _draw_counts(
     quota: int, share: np.ndarray, left: np.ndarray, rng: np.random.Generator
 ) -> np.ndarray:
-    """Number of examples of each class: `quota` draws with shares [C], without replacement from
-    `left` [C].
+    """Draw how many examples of each class a client gets.
+
+    It makes `quota` draws with the shares [C], without replacement from `left` [C].
     """
     counts = np.zeros_like(left)
     while counts.sum() < quota:  # every iteration but the last exhausts a class

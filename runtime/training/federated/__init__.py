@@ -1,3 +1,1 @@
-"""Federated and hierarchical learning: clients train, and edges and the server aggregate their
-updates.
-"""
+"""Federated and hierarchical learning, in which edges and a server aggregate clients' updates."""

@@ -71,8 +71,9 @@ class Aggregation:
         )
         self._state: ServerState = self._aggregator.start(num_parameters)
         self._releases: dict[float, int] = {}
-        """Share of clients sampled -> number of private sums released with it, including rounds
-        without a record.
+        """The number of private sums released with each share of sampled clients.
+
+        It includes rounds without a record.
         """
         stragglers = job.stragglers
         num_clients = job.data.num_clients

@@ -1,5 +1,6 @@
-"""The client in federated learning: takes local steps on its own data in each round, and replies
-with the update.
+"""The client in federated learning.
+
+In each round, it takes local steps on its own data, and replies with the update.
 """
 
 from __future__ import annotations

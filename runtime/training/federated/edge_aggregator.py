@@ -1,5 +1,6 @@
-"""The edge in hierarchical federated learning: answers each round of the cloud with `edge_rounds`
-rounds of its own devices.
+"""The edge in hierarchical federated learning.
+
+It answers each round of the cloud with `edge_rounds` rounds of its own devices.
 
 The time until the cloud's deadline is divided among the remaining steps, so that a silent device
 does not make the edge miss it.
@@ -30,9 +31,7 @@ ATTEMPTS_PER_ROUND = 1 << 20
 
 
 async def run_edge(node: JobNode) -> None:
-    """Join the cloud once a quorum of devices has joined, and the others have had a moment to do
-    so.
-    """
+    """Join the cloud once a quorum of devices has joined, and the others have had a moment to."""
     cohort = Cohort(node)
     node.answers_for = ()
     await wait_until(lambda: len(node.members) >= cohort.quorum)

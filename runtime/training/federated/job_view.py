@@ -11,8 +11,10 @@ from __future__ import annotations
 from drlctl.runtime.messages import JobView, Round
 
 TAU_VALID_S = 1.0
-"""A decision on tau is due in every round, and again after this time, so that the next round's tau
-fits the current link and load.
+"""How long a decision on tau is valid.
+
+A decision is due in every round, and again after this time, so that the next round's tau fits the
+current link and load.
 """
 
 

@@ -1,5 +1,6 @@
-"""The trainer of clients that hold copies of other clients' data, for rounds that do not wait for
-the slowest client.
+"""The trainer of clients that hold copies of other clients' data.
+
+With such copies, a round need not wait for the slowest client.
 
 The data are divided into one part for each client. A client holds its own part (copy 0), and the
 following ones (copy 1, 2, ...). The update of a part must not depend on the client that computes

@@ -135,9 +135,7 @@ class FederatedRound:
         }
         """Client -> why it has no update, unless it was just silent."""
         self.scores = Scores()
-        """How well the round's weights do on the clients' held-back examples, if the order asks for
-        that.
-        """
+        """The scores of the round's weights on the clients' held-back examples, if requested."""
         self.counts: dict[str, np.ndarray] = {}
         """Device -> its outcomes for each class, int64 [C, 4], if the order compares versions."""
         self._replied_edges: set[str] = set()
@@ -183,8 +181,9 @@ class FederatedRound:
         self.left_out |= dict.fromkeys(self.node.list_stalled(self.drawn), STALLED)
 
     def _is_enough(self, pending: set[str]) -> bool:
-        """Whether the round ends without the pending clients: they are tolerated stragglers,
-        offline, or have stalled.
+        """Whether the round ends without the pending clients.
+
+        It does if they are tolerated stragglers, are offline, or have stalled.
         """
         job = self.node.job
         if job.stragglers and len(self.updates) >= job.stragglers.count_needed(

@@ -16,8 +16,9 @@ MAX_EXAMPLES = 1 << 32
 
 
 def pool_tallies(tallies: Collection[Tally]) -> tuple[float, float] | tuple[None, None]:
-    """Return (accuracy, mean loss) over the examples of all tallies, or (None, None) if there are
-    no examples.
+    """The accuracy and the mean loss over the examples of all tallies.
+
+    Both are None if there are no examples.
     """
     total = sum(tally.num_examples for tally in tallies)
     if not total:

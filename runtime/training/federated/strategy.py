@@ -1,5 +1,6 @@
-"""Custom strategies: a user's class decides who trains from which weights in a round, and how the
-updates are combined.
+"""Custom strategies, which are a user's classes that run the rounds of a job.
+
+A strategy decides who trains from which weights in a round, and how the updates are combined.
 
 Its `run_round(weights, clients)` is a generator. It yields `(weights, clients)` to have those
 clients train, receives their valid updates, and returns the new weights. It runs in the server's
@@ -28,8 +29,9 @@ class StrategyServer(FederatedServer):
         self.waits_for_evaluation = True  # clients may never get the global weights to train from
 
     async def run_round(self, order: Round) -> RoundResult:
-        """The round succeeds if a quorum of the clients that the strategy has asked have sent an
-        update.
+        """Run a round of the strategy.
+
+        It succeeds if a quorum of the clients that the strategy has asked have sent an update.
         """
         if self.job.data.is_own and not self.num_rounds:
             evaluation = await self.score("only", self.weights)

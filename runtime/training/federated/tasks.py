@@ -112,8 +112,9 @@ class EncodedUpdate(TrainingResult, frozen=True, kw_only=True):
 
 
 class RunStrategy(Computation["StrategyStep"], frozen=True, kw_only=True):
-    """Begin a round of a custom strategy with the weights and clients in `start`, or resume it with
-    `updates`.
+    """Begin or resume a round of a custom strategy.
+
+    It begins with the weights and clients in `start`, and resumes with `updates`.
     """
 
     start: tuple[np.ndarray, Sequence[str]] | None = None

@@ -1,5 +1,6 @@
-"""The trainer of a client in a federated job: local steps, and accuracy on the examples that it
-holds back.
+"""The trainer of a client in a federated job.
+
+It takes local steps, and measures the accuracy on the examples that the client holds back.
 
 In a round, `local_steps` loads the frozen base model if it was sent, scores the weights if asked
 to, trains, and encodes the update. `MaskingTrainer` and `RedundantTrainer` override single steps.
@@ -61,8 +62,9 @@ class ClientTrainer:
         train = data.part(prepare.client)
         self._held_back = data.test if job.data.is_own else train.select_rows(slice(0))
         self._logits: dict[int, torch.Tensor] = {}
-        """Number of rounds -> the logits of the held-back examples, only for the weights that were
-        measured last.
+        """The logits of the held-back examples, by the number of rounds.
+
+        Only those of the weights that were measured last are kept.
         """
         self._features: list[Features] = []
 
@@ -77,9 +79,7 @@ class ClientTrainer:
             network = head
 
         self._network = network
-        """The module that local steps train: the whole network, or only its head on stored
-        features.
-        """
+        """The module that local steps train: the whole network, or its head on stored features."""
         self._codec = UpdateCodec(
             job,
             flat.count_elements(network),
@@ -225,10 +225,11 @@ class ClientTrainer:
     def _compare(
         self, first_weights: np.ndarray, order: Round, after: Callable[[], None]
     ) -> np.ndarray:
-        """For each class, count the examples that neither, only the last, only the first, or both
-        weights get right: int64 [C, 4].
+        """Compare the job's first and last weights on the held-back examples.
 
-        Raises InvalidInput if this client has not measured the job's last weights.
+        For each class, it counts the examples that are predicted correctly by neither, only the
+        last, only the first, or both: int64 [C, 4]. Raises InvalidInput if this client has not
+        measured the job's last weights.
         """
         if order.num_rounds not in self._logits:
             raise InvalidInput("it has not measured the last weights")

@@ -1,5 +1,6 @@
-"""Encode and decode updates between nodes: compressed gradients, running statistics, and sketches
-for adaptive tau.
+"""Encodes and decodes updates between nodes.
+
+An update has compressed gradients, running statistics, and sketches for adaptive tau.
 
 A payload has these tensors, in this order: the compressor's frames, the running statistics if any,
 and a gradient's sketch if any.
@@ -40,8 +41,9 @@ MAX_CLIENTS = 1 << 32
 
 
 class UpdateCodec:
-    """A node's codec for updates of `num_parameters` values, of which the first `num_trained` have
-    gradients.
+    """A node's codec for updates.
+
+    An update has `num_parameters` values, of which the first `num_trained` have gradients.
 
     Only values with gradients are compressed. Error feedback would be wrong for running statistics,
     because the next ones already include what was left out of the last. Raises InvalidConfig for an
@@ -65,8 +67,10 @@ class UpdateCodec:
 
     @cached_property
     def _sketch(self) -> Sketch:
-        """Made at its first use, because it takes 16 bytes for each weight, and only adaptive tau
-        needs it.
+        """The sketch for adaptive tau.
+
+        It is made at its first use, because it takes 16 bytes for each weight, and only adaptive
+        tau needs it.
         """
         return Sketch(self._num_trained, self._job.seed)
 
@@ -163,8 +167,9 @@ class UpdateCodec:
 
 
 def derive_codec_seed(prepare: Prepare) -> int:
-    """Seed of a node's random compressor, different for each sender: from the number of a client,
-    or the name of an edge.
+    """The seed of a node's random compressor, which differs for each sender.
+
+    It follows from the number of a client, or from the name of an edge.
     """
     if prepare.client >= 0:
         return prepare.client + 1

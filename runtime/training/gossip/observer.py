@@ -1,5 +1,6 @@
-"""The observer of gossip learning: sends all peers the same initial weights, forwards their gossip,
-and evaluates them.
+"""The observer of gossip learning.
+
+It sends all peers the same initial weights, forwards their gossip, and evaluates them.
 
 The mean of the peers' last known weights is the job's result, and the start of a peer that joins
 late or restarts. In a `local` job each peer trains alone. Its first weights do not count as
@@ -115,8 +116,9 @@ class GossipObserver(JobLoop):
         )
 
     def _find_deadline_s(self) -> float:
-        """When the next round ends: -inf if there is nobody to wait for, and inf until most peers
-        have reached it.
+        """The time at which the next round ends.
+
+        It is -inf if there is nobody to wait for, and inf until most peers have reached the round.
         """
         job = self.job
         since_s = self.node.now_s - max(OUTAGE_S, job.max_failed_rounds * job.round_deadline_s)

@@ -1,5 +1,7 @@
-"""The peer in gossip learning: takes local steps, sends its model with half its gossip weight to a
-peer, and averages what it receives.
+"""The peer in gossip learning.
+
+It takes local steps, sends its model with half its gossip weight to a peer, and averages what it
+receives.
 
 A gossip weight is one number: how much a model counts when a peer averages it. `GossipState` has
 it, and the model as `vector`. No peer waits for another, so all its rounds answer one call of the

@@ -1,5 +1,6 @@
-"""Sum-weight gossip: nodes average their weights pairwise, without a server and without waiting for
-replies.
+"""Sum-weight gossip, in which nodes average their weights pairwise.
+
+They need no server, and do not wait for replies.
 
     send:     w = w / 2, and (x, w) goes to one peer
     receive:  x = (w x + w_in x_in) / (w + w_in),  w = w + w_in
@@ -22,9 +23,7 @@ from drlctl.runtime.errors import InvalidInput, InvalidTensor
 from drlctl.runtime.training.aggregation.update import Vector, find_defect
 
 MIN_WEIGHT = 2.0**-64
-"""A node whose weight has been halved below this stops sending until it receives a message, to
-avoid underflow.
-"""
+"""The weight below which a node stops sending until it receives a message, to avoid underflow."""
 
 
 class GossipState(msgspec.Struct, frozen=True, kw_only=True):

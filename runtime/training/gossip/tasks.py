@@ -31,8 +31,9 @@ class GossipDone(TrainingResult, frozen=True, kw_only=True):
 
 
 class Assess(Computation[Evaluated], frozen=True, kw_only=True):
-    """Measure the consensus distance of these peers and evaluate their mean; in a `local` job,
-    evaluate each of them.
+    """Measure the consensus distance of these peers, and evaluate their mean.
+
+    In a `local` job, each of them is evaluated instead.
     """
 
     states: tuple[GossipState, ...]

@@ -1,5 +1,4 @@
-"""Trainers of gossip learning and of `local` jobs: steps at the peers, and evaluation at the
-observer.
+"""Trainers of gossip and `local` jobs, in which peers take steps and the observer evaluates.
 
 In gossip learning, peers train and average each other's models without a server. In a `local` job,
 each peer trains alone. The observer is the node that only measures them. The consensus is the
@@ -74,10 +73,10 @@ class ObserverTrainer:
         self.prepared = Prepared(num_parameters=len(weights), weights=weights)
 
     def assess(self, task: Assess) -> Evaluated:
-        """Measure the consensus distance of the trained parameters, and the accuracy and loss of
-        the peers' mean weights.
+        """Measure the consensus distance, and the accuracy and loss of the peers' mean weights.
 
-        In a `local` job, each peer is evaluated separately, and the results are averaged.
+        The distance covers the trained parameters. In a `local` job, each peer is evaluated
+        separately, and the results are averaged.
         """
         if self._is_local:
             vectors = [state.vector for state in task.states]

@@ -1,1 +1,1 @@
-"""The profile of a job for the simulators: the cost of its rounds, and a model of its convergence."""
+"""The profile of a job for the simulators, with its rounds' cost and a model of convergence."""

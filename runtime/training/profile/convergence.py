@@ -1,5 +1,6 @@
-"""Convergence model: the expected loss of federated averaging after rounds with any numbers of
-local steps (tau).
+"""A model of the convergence of federated averaging.
+
+It gives the expected loss after rounds with any numbers of local steps (tau).
 
     useful steps   s <- s + tau / (1 + (tau / half_tau) ^ saturation)
     excess loss    e <- k e + (1 - k) excess (tau / REFERENCE_TAU) ^ excess_power,      k = exp(-tau / excess_steps)
@@ -34,8 +35,9 @@ REFERENCE_TAU = 100
 
 
 class PowerLaw(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
-    """A power law for a per-round quantity: scale * tau ^ of_tau * loss ^ of_loss, where loss is
-    the loss before the round.
+    """A power law for a quantity of each round: scale * tau ^ of_tau * loss ^ of_loss.
+
+    The loss is that before the round.
     """
 
     scale: float = 1.0

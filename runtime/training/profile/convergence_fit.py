@@ -110,8 +110,9 @@ def fit(recordings: Sequence[Recording]) -> ConvergenceModel:
 
 
 def compute_relative_errors(model: ConvergenceModel, recordings: Sequence[Recording]) -> Array:
-    """|predicted - recorded| / recorded loss of every round of the runs, preferably ones that the
-    model was not fitted to.
+    """The relative error of the predicted loss, in every round of the runs.
+
+    It is |predicted - recorded| / recorded. Prefer runs that the model was not fitted to.
     """
     return np.abs(np.concatenate(predict(model, recordings)) / _collect_losses(recordings) - 1)
 

@@ -43,17 +43,16 @@ class JobProfile(msgspec.Struct, frozen=True, kw_only=True):
     digest: str
     """Digest of the job (`hash_job`). A profile is valid only for this job."""
     step_s: Positive
-    """Duration of a local step on the device, including its emulated slowdown, while no requests
-    run.
+    """The duration of a local step on the device while no requests run.
+
+    It includes the emulated slowdown.
     """
     up_bytes: Positive
     """Size of the device's update on the wire."""
     down_bytes: Positive
     """Size of the global weights on the wire."""
     aggregation_s: NotNegative = 0.0
-    """Time from the arrival of a round's last update at the edge until the edge sends the next
-    weights.
-    """
+    """The time from a round's last update reaching the edge until the edge sends new weights."""
     loss_model: ConvergenceModel | None = None
     """None in a profile of version 0.1, whose job must be measured again."""
     errors: tuple[RunError, ...] = ()

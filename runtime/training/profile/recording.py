@@ -1,6 +1,4 @@
-"""Recorded rounds of a training job, the input of the convergence fit
-(runtime/training/profile/convergence_fit.py).
-"""
+"""Recorded rounds of a training job, which are the input of convergence_fit.py."""
 
 from __future__ import annotations
 

@@ -61,8 +61,10 @@ PLACES = 2.0 ** np.array([40, 20, 0, -20, -40])
 
 
 def count_masked(job: FitJob, num_parameters: int, num_trained: int) -> tuple[int, int, int]:
-    """The lengths of the three parts of a masked vector: outcomes of the classes, trained weights,
-    digits of running statistics.
+    """The lengths of the three parts of a masked vector.
+
+    The parts are the outcomes of the classes, the trained weights, and the digits of running
+    statistics.
 
     A class has four outcomes. They count its examples by whether the model is right before the job,
     and whether it is after the job.
@@ -118,11 +120,10 @@ class Masker:
         sealed: Mapping[int, bytes],
         num_statistics: int = 0,
     ) -> Payload:
-        """The update of a round, weighted and masked, with its last `num_statistics` values as
-        digits.
+        """Weight and mask the update of a round.
 
-        `sealed`: the shares that the other clients have sent to this one. The payload is int32 with
-        the bits of uint32.
+        Its last `num_statistics` values are sent as digits. `sealed` has the shares that the other
+        clients have sent to this one. The payload is int32 with the bits of uint32.
         """
         values, rest = np.split(
             update.astype(np.float64) * self._weight, [update.size - num_statistics]

@@ -1,5 +1,6 @@
-"""A federated round with secure aggregation: keys, shares, masked updates, and the unmasking of
-their sum.
+"""A federated round with secure aggregation.
+
+Its steps are keys, shares, masked updates, and the unmasking of their sum.
 
 Each client hides its update under random masks, splits their secrets into shares, and seals
 (encrypts) a share for each other client. The survivors are the clients whose updates arrive. When a
@@ -69,8 +70,9 @@ class SecureRound(FederatedRound):
             self.scores.by_class = (await self.aggregate()).outcomes
 
     async def _exchange_keys(self) -> dict[str, Round]:
-        """Return the order of each client that has shared its secrets, with the shares that the
-        others have sealed for it.
+        """Return the order of each client that has shared its secrets.
+
+        The order has the shares that the other clients have sealed for it.
         """
         order = self.order
         claims = {

@@ -26,8 +26,7 @@ class MaskingTrainer(ClientTrainer):
         self._sizes = count_masked(
             prepare.job, self.prepared.num_parameters, flat.count_trainable(self._network)
         )
-        """Lengths of the parts of a masked vector: (outcomes, trained weights, digits of running
-        statistics).
+        """The lengths of a masked vector's outcomes, trained weights, and statistics' digits.
 
         A running statistic may be too large for one masked value, so `Masker` splits it into
         several digits.
@@ -57,8 +56,9 @@ class MaskingTrainer(ClientTrainer):
         )
 
     def _report_outcomes(self, outcomes: np.ndarray, order: Round) -> LocalDone:
-        """Mask the outcomes like an update, because they reveal how many examples of each class
-        this client has.
+        """Mask the outcomes like an update.
+
+        They would otherwise reveal how many examples of each class this client has.
         """
         # UNIT scales the counts down into the range that can be masked, and keeps them exact.
         values = np.pad(outcomes.ravel() * UNIT, (0, sum(self._sizes) - outcomes.size))

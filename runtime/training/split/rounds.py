@@ -1,5 +1,6 @@
-"""A round of split learning: the edge answers the cloud's call to a device by taking turns with
-that device (tasks.py).
+"""A round of split learning.
+
+The edge answers the cloud's call to a device by taking turns with that device (tasks.py).
 
 The cloud sees ordinary federated clients with whole networks.
 """

@@ -1,5 +1,6 @@
-"""Trainers of split learning jobs: the client model on devices, the server model on the split
-server.
+"""Trainers of split learning jobs.
+
+Devices train the client model, and the split server trains the server model.
 
 Every client starts a round with the same weights and its own velocities, on both sides, and the
 updates of all clients are averaged. This is SplitFedV1, and step by step equivalent to FedAvg with
@@ -136,8 +137,9 @@ class SplitDevice:
         return done
 
     def _advance(self, task: SplitTask, step: int) -> SplitDone:
-        """Answer with the activations of this step or, after the last step, with the client's part
-        of the weights.
+        """Reply with this step's activations, or after the last step with the client's weights.
+
+        Those are only the client's part of the network.
         """
         if step == task.message.tau:
             self._half.save()

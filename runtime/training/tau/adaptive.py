@@ -1,5 +1,6 @@
-"""The formulas of adaptive tau, which chooses the local steps per round (tau) from the clients'
-estimates of the loss surface.
+"""The formulas of adaptive tau.
+
+It chooses the local steps per round (tau) from the clients' estimates of the loss surface.
 
 This module computes the server's means, h and G. Clients measure rho_i and beta_i
 (common/local.py), and control.py computes T and tau. F_i is the loss of client i, g_i its gradient,

@@ -1,5 +1,4 @@
-"""Adaptive control of the local steps per round (tau), as a pure function of state and round
-report.
+"""Adaptive control of the local steps per round (tau), as a pure function of state and report.
 
 The loss surface is three estimates from the clients: how steep the loss is, how curved, and how
 much the clients' gradients differ. From them, `compute_objective` gives G(t), a bound on the final
@@ -23,8 +22,9 @@ The first step provides the one at the
 global weights.
 """
 MORE_BYTES = 4 * SKETCH_SIZE
-"""Maximum additional bytes per update for adaptive tau, which sends a sketch of the gradient at the
-global weights.
+"""The most bytes that adaptive tau adds to an update.
+
+It sends a sketch of the gradient at the global weights.
 """
 
 SEARCH_FACTOR = 10
@@ -158,8 +158,9 @@ class AdaptiveTau(msgspec.Struct, frozen=True, kw_only=True):
         )
 
     def find_best_tau(self, surface: LossSurface, report: RoundReport, previous: int) -> int:
-        """argmin of G(t) over 1 .. min(SEARCH_FACTOR previous, max_tau); the smallest in case of a
-        tie.
+        """The t in 1 .. min(SEARCH_FACTOR previous, max_tau) that minimises G(t).
+
+        The smallest wins a tie.
         """
         reserve = report.step_cost + report.aggregation_cost
         usable = self.budget - reserve

@@ -1,5 +1,6 @@
-"""The digest by which nodes tell whether they have the pretrained network (base) of a
-transfer-learning job.
+"""The digest by which nodes tell whether they have the base of a transfer-learning job.
+
+The base is the pretrained network.
 """
 
 from __future__ import annotations

@@ -23,8 +23,9 @@ from drlctl.runtime.training.common.network import get_device, slice_evaluation_
 
 
 def find_separable_head(job: FitJob, network: nn.Module, examples: Examples) -> nn.Linear | None:
-    """Return the head if the job trains nothing else and the head's output is the network's output;
-    otherwise None.
+    """Return the head if the job trains nothing else, and its output is the network's output.
+
+    Otherwise, it returns None.
     """
     if not job.head_only or len(job.model_facts.heads) != 1:
         return None

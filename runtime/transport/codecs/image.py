@@ -39,8 +39,9 @@ times as long for 10 % fewer bytes, and WebP's default method 3 times as long fo
 """
 NAME = re.compile(r"(avif|jpeg|webp)(\d{1,3})(?:/([248]))?")
 PIXELS_PER_BYTE = 8
-"""Compression assumed before the first image is encoded. 224 x 224 photographs took 0.3 to 1.7 bits
-per pixel.
+"""The compression that is assumed before the first image is encoded.
+
+Photographs of 224 x 224 pixels took 0.3 to 1.7 bits per pixel.
 """
 _STRETCHED = ImageSpec(fit="stretch")
 

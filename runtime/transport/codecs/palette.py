@@ -1,5 +1,6 @@
-"""The first step of `identity+zstd`: one byte for each value of a normalised 8-bit image, which has
-only 256 values per channel.
+"""The first step of `identity+zstd`, which stores a normalised 8-bit image in a byte per value.
+
+Such an image has only 256 values per channel.
 
 It is exact to the bit, and leaves all other tensors unchanged. For each channel, the frame has 256
 float32 values and then the indices. A photograph then has 23 % of its raw size, against 42 % with
@@ -82,8 +83,9 @@ class Palette(IdentityCodec):
 
 
 def _list_channels(tensor: np.ndarray) -> list[np.ndarray]:
-    """Views of the bits of each channel; none unless the tensor is a float32 image that is larger
-    than its palettes.
+    """Views of the bits of each channel.
+
+    There are none unless the tensor is a float32 image that is larger than its palettes.
     """
     if tensor.dtype == np.float32 and tensor.ndim == 4 and tensor.size > 2 * PALETTE_BYTES:
         for axis in (1, 3):

@@ -40,9 +40,7 @@ A language model has two inputs and two outputs for each of its layers.
 
 
 class Payload(msgspec.Struct, frozen=True, kw_only=True):
-    """Encoded tensors: one spec and one frame each, and one header each unless the codec is
-    identity.
-    """
+    """Encoded tensors, each with a spec, a frame and, unless the codec is identity, a header."""
 
     specs: tuple[TensorSpec, ...] = ()
     codec: str = IDENTITY

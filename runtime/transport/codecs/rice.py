@@ -47,10 +47,9 @@ def write_mask(mask: np.ndarray) -> bytes:
 
 
 def read_mask(code: Frame, num_kept: int, num_elements: int) -> np.ndarray:
-    """Decode to bool [num_elements] with exactly `num_kept` true elements, num_kept <=
-    num_elements.
+    """Decode a mask, bool [num_elements], with exactly `num_kept` true elements.
 
-    Raises MalformedMessage.
+    `num_kept` must not exceed `num_elements`. Raises MalformedMessage.
     """
     if len(code) > bound_bytes(num_kept, num_elements):
         raise MalformedMessage(

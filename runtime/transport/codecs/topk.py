@@ -22,8 +22,7 @@ from drlctl.runtime.transport.codecs.rice import bound_bytes, read_mask, write_m
 
 
 class TopKCodec:
-    """Keeps k = ceil(density * n) elements of float32 and float16 exactly, and sets the others to
-    0.
+    """Keeps k = ceil(density * n) elements of float32 and float16 exactly, and zeroes the others.
 
     Other dtypes are unchanged.
 

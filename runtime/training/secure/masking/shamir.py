@@ -1,5 +1,6 @@
-"""Shamir's secret sharing over a prime field: `threshold` shares determine the secret, fewer reveal
-nothing about it.
+"""Shamir's secret sharing over a prime field.
+
+`threshold` shares determine the secret, and fewer reveal nothing about it.
 
 Source: Shamir, "How to share a secret", CACM 1979.
 """
