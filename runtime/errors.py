@@ -1,38 +1,38 @@
 """Exceptions of drlctl, and the exit codes of the command line for them.
 
-    DrlctlError                     1
-    |-- InvalidInput                65   the caller's input cannot be used (also a ValueError)
-    |   |-- InvalidDecision              cuts, exit, variant or codec that the model does not have
-    |   |-- InvalidTensor                wrong shape or dtype, or not finite
-    |   |-- InvalidDataset               missing or damaged data set
-    |   |   `-- InvalidImage               damaged or too large image, or another kind of file
-    |   |-- UnknownModel                 unknown model, variant or artifact
-    |   |   `-- MissingFile                  missing or corrupt file of a model; it can be fetched
-    |   |-- InvalidModel                 a network that cannot be imported, exported or cut
-    |   |-- InvalidBundle                corrupt policy bundle, or one for another action set
-    |   |-- InvalidRelease               a release that is damaged, not trusted, or does not fit the site
-    |   |-- InvalidCheckpoint            corrupt training state, or one of another model
-    |   |-- InvalidProfile               corrupt profile file, or one of another model
-    |   |   `-- InvalidTable                 table of measurements without what a profile needs
-    |   `-- NotAllowed                   a training job uses something that the node's operator does not allow
-    |-- InvalidConfig               78   invalid scenario or configuration file (also a ValueError)
-    |-- PeerError                   76   error of another process
-    |   |-- MalformedMessage             bytes that are not a message (also a ValueError)
-    |   |   `-- OtherVersion                 a message of a version of drlctl that this one does not understand
-    |   |-- WrongContent                 a file whose bytes do not match its hash
-    |   `-- PeerLost                69   the process ended or does not answer (also a ConnectionError)
-    |       `-- RoundFailed                  too few clients completed a training round
-    |-- MissingExtra                69   an optional part of drlctl is not installed (also an ImportError)
-    |-- NoDecision (agents/policy.py)    a policy has no decision for an observation; the fallback decides
-    |-- RequestFailed (drlctl/client/responses.py)    a client's request ended without a response
-    `-- SystemFailure               70   drlctl itself failed: a node did not start, an event loop
-                                         ended
-        |-- OutOfMemory                  this host has too little memory for an input (also a MemoryError)
-        `-- NotStored                    a file does not fit on this host's disk, or into the space
-                                         allowed for such files
+    DrlctlError                  1
+    |-- InvalidInput            65  the caller's input cannot be used (also a ValueError)
+    |   |-- InvalidDecision         partition points, exit, variant or codec that the model lacks
+    |   |-- InvalidTensor           wrong shape or dtype, or not finite
+    |   |-- InvalidDataset          missing or damaged data set
+    |   |   `-- InvalidImage        damaged or too large image, or another kind of file
+    |   |-- UnknownModel            unknown model, variant or artifact
+    |   |   `-- MissingFile         missing or corrupt file of a model; it can be fetched
+    |   |-- InvalidModel            a network that cannot be imported, exported or partitioned
+    |   |-- InvalidBundle           corrupt policy bundle, or one for another action set
+    |   |-- InvalidRelease          a release that is damaged, untrusted, or does not fit the site
+    |   |-- InvalidCheckpoint       corrupt training state, or one of another model
+    |   |-- InvalidProfile          corrupt profile file, or one of another model
+    |   |   `-- InvalidTable        table of measurements without what a profile needs
+    |   `-- NotAllowed              something that the user or a node's operator has not allowed
+    |-- InvalidConfig           78  invalid scenario or configuration file (also a ValueError)
+    |-- PeerError               76  error of another process
+    |   |-- MalformedMessage        bytes that are not a message (also a ValueError)
+    |   |   `-- OtherVersion        a message from an incompatible version of drlctl
+    |   |-- WrongContent            a file whose bytes do not match its hash
+    |   `-- PeerLost            69  the process ended or does not answer (also a ConnectionError)
+    |       `-- RoundFailed         too few clients completed a training round
+    |-- MissingExtra            69  an optional part is not installed (also an ImportError)
+    |-- NoDecision                  a policy has no decision, so the fallback decides
+    |-- RequestFailed               a client's request ended without a response
+    `-- SystemFailure           70  drlctl itself failed: a node did not start, an event loop ended
+        |-- OutOfMemory             too little memory for an input (also a MemoryError)
+        `-- NotStored               a file does not fit on the disk, or into the space allowed
 
-Within the runtime, a failed request is no exception. It ends in an `Outcome` with a status
-(runtime/messages).
+NoDecision is defined in agents/policy.py, and RequestFailed in drlctl/client/responses.py.
+
+Within the runtime, a failed request does not raise an exception. It ends in an `Outcome` with a
+status (runtime/messages).
 """
 
 from __future__ import annotations
@@ -41,13 +41,21 @@ from collections.abc import Iterable
 
 
 class DrlctlError(Exception):
-    """Base class of drlctl's exceptions."""
+    """The base class of drlctl's exceptions.
+
+    Catch it to handle any of them. `exit_code` is the status with which the command line exits
+    after the error.
+    """
 
     exit_code = 1
 
 
 class InvalidInput(DrlctlError, ValueError):
-    """The caller's input cannot be used."""
+    """The caller's input cannot be used.
+
+    Examples are a tensor of the wrong shape, a damaged image, and the name of an unknown model. It
+    is also a `ValueError`.
+    """
 
     exit_code = 65
 
@@ -159,7 +167,10 @@ class WrongContent(PeerError):
 
 
 class PeerLost(PeerError, ConnectionError):
-    """A peer exited or does not respond."""
+    """Another process, such as a node or the controller, has exited or does not respond.
+
+    It is also a `ConnectionError`.
+    """
 
     exit_code = 69
 
@@ -189,8 +200,7 @@ class NotStored(SystemFailure):
 
 
 RENAMED = {"answer": "prediction_type", "generalist": "pretrained"}
-"""Names of version 0.3.0 that do not resemble their successors, so that an error can suggest those.
-"""
+"""The successors of names from version 0.3.0 that do not resemble them, for errors to suggest."""
 
 
 def describe_unknown_name(kind: str, name: str, known: Iterable[str]) -> str:

@@ -33,7 +33,7 @@ def answer_frames(
             yield {"file": str(file), **_answer(client, manifest, file, options)}
         return
 
-    with closing(follow_frames(source, is_live)) as frames:
+    with closing(follow_frames(source, is_live=is_live)) as frames:
         for frame in frames:
             timed = options | {"stream": "video", "frame_at_s": max(0.0, frame.at_s)}
             yield {

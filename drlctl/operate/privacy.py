@@ -128,5 +128,5 @@ def attack_model(
     unseen = splits["test"].array
     privacy: Privacy = {}
     for variant, part in divide_progress(progress, variants or manifest.variants):
-        privacy[variant] = measure_privacy(engine, variant, own, unseen, spec, part)
+        privacy[variant] = measure_privacy(engine, variant, own, unseen, spec, progress=part)
     return Attacked(unseen=unseen, privacy=privacy)

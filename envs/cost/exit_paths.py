@@ -185,7 +185,10 @@ def _build_exit_path(
     # do not have it.
     for tier, codec_s in enumerate(_estimate_codec_s(profile, decision, p, q, end, split)):
         seconds[tier] *= profile.find_parts_factor(
-            TIERS[tier], decision.variant, bounds[tier + 1] - bounds[tier], decision.early_exit
+            TIERS[tier],
+            decision.variant,
+            bounds[tier + 1] - bounds[tier],
+            has_early_exits=decision.early_exit,
         )
         seconds[tier] += codec_s
 

@@ -264,7 +264,7 @@ class Predictor:
         each further byte.
         """
         self._joules_per_byte = estimate_request_joules(
-            cost_model.compute_power, cost_model.radio_power, 0.0, 1.0, 0.0, 0.0
+            cost_model.compute_power, cost_model.radio_power, 0.0, 1.0, 0.0, received_bytes=0.0
         )
 
     @cached_property
@@ -575,7 +575,7 @@ class _FileEffects:
         decoding_s = cost_model.decoding_s["device_s"], change["device_s"]
         self.decoding_joules = np.transpose(
             [
-                estimate_request_joules(*device, part_s, nothing, nothing, nothing)
+                estimate_request_joules(*device, part_s, nothing, nothing, received_bytes=nothing)
                 for part_s in decoding_s
             ]
         )
@@ -585,7 +585,7 @@ class _FileEffects:
         self._cost_model = cost_model
         self._dtype = dtype
         joules: Any = estimate_request_joules(
-            *device, change["device_s"], change["uplink_bytes"], nothing, nothing
+            *device, change["device_s"], change["uplink_bytes"], nothing, received_bytes=nothing
         )
         effects = {
             "energy_joules": joules,
@@ -647,7 +647,11 @@ def build_expected_quantities(cost_model: CostModel) -> ExpectedQuantities:
     device = cost_model.compute_power, cost_model.radio_power
     joules: Any = (
         estimate_request_joules(
-            *device, build_constant("device_s"), uplink_bytes, sending, received_bytes
+            *device,
+            build_constant("device_s"),
+            uplink_bytes,
+            sending,
+            received_bytes=received_bytes,
         )
         + extra_joules
     )

@@ -254,7 +254,7 @@ def run_turns(
             writer.write(found)
 
     with keep_host_awake(
-        keep_awake if any(turn.runner.system_kind == "live" for turn in turns) else False
+        wanted=keep_awake if any(turn.runner.system_kind == "live" for turn in turns) else False
     ) as awake:
         try:
             for turn, part in divide_progress(progress, turns):

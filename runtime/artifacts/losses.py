@@ -134,49 +134,69 @@ class Allowance(msgspec.Struct, frozen=True):
         used = find_techniques(model, decision)
         if not used:
             return LossLevel.EXACT
-        if decision.first is not None and not self.agreement:
+        is_cascade = decision.first is not None
+        if is_cascade and not self.agreement:
             return LossLevel.FORBIDDEN
         if model.evidence is None and self.degrades is None and not self.techniques:
             return LossLevel.NAMED
 
-        def permits(names: tuple[str, ...]) -> bool:
-            is_confident = decision.early_exit and decision.exit == len(model.exit_ends) - 1
-            may_exit = is_confident and (self.confident_exits or CONFIDENT_EXITS in names)
-            return ALL_TECHNIQUES in names or all(
-                name in names or (name == EXITS and may_exit) for name in used
-            )
-
-        evidence = (model.evidence or {}).get(name_choice(used))
-        is_measured = model.evidence is None or evidence is not None
+        is_measured = model.evidence is None or name_choice(used) in model.evidence
         # A release measures a codec that the owner has named, on the full model.
-        is_named_codec = (
-            list(used) == [name_codec(decision.codec)]
-            and name_codec(decision.codec) in self.techniques
-        )
-        if (is_measured or is_named_codec) and permits(self.techniques):
+        codec = name_codec(decision.codec)
+        is_named_codec = list(used) == [codec] and codec in self.techniques
+        may_be_named = is_measured or is_named_codec
+        if may_be_named and self._permits(self.techniques, model, decision, used):
             return LossLevel.NAMED
         if not is_measured:
             return LossLevel.FORBIDDEN
 
-        reaches_target = (
-            decision.first is not None
-            or (estimate_agreement(model, decision) or 0.0) >= self.agreement
-        )
-        if reaches_target and self.targeted and permits(self.targeted):
+        if self._is_targeted(model, decision, used):
             return LossLevel.NAMED
-
-        is_withdrawn = any(set(name.split(", ")) <= set(used.values()) for name in self.withdrawn)
-        is_flawed = evidence is not None and bool(evidence.flaw)
-        may_degrade = self.degrades or (
-            self.degrading and permits((*self.degrading, *self.techniques, *self.targeted))
-        )
-        if may_degrade and not (is_withdrawn or is_flawed):
+        if self._may_degrade(model, decision, used):
             return LossLevel.DEGRADED
         return LossLevel.FORBIDDEN
 
     def allows(self, model: JudgedModel, decision: Decision) -> bool:
         """Whether a decision may ever be taken."""
         return self.classify(model, decision) < LossLevel.FORBIDDEN
+
+    def _permits(
+        self, names: tuple[str, ...], model: JudgedModel, decision: Decision, used: dict[str, str]
+    ) -> bool:
+        """Whether `names` covers all the techniques that a decision has `used`."""
+        if ALL_TECHNIQUES in names:
+            return True
+
+        is_confident = decision.early_exit and decision.exit == len(model.exit_ends) - 1
+        may_exit = is_confident and (self.confident_exits or CONFIDENT_EXITS in names)
+        return all(name in names or (name == EXITS and may_exit) for name in used)
+
+    def _is_targeted(self, model: JudgedModel, decision: Decision, used: dict[str, str]) -> bool:
+        """Whether a decision uses only `targeted` techniques, and is a cascade or agrees enough."""
+        if not self.targeted:
+            return False
+
+        is_cascade = decision.first is not None
+        agreement = estimate_agreement(model, decision)
+        if agreement is None:
+            agreement = 0.0
+        reaches_target = is_cascade or agreement >= self.agreement
+        return reaches_target and self._permits(self.targeted, model, decision, used)
+
+    def _may_degrade(self, model: JudgedModel, decision: Decision, used: dict[str, str]) -> bool:
+        """Whether graceful degradation may take a decision."""
+        is_withdrawn = any(set(name.split(", ")) <= set(used.values()) for name in self.withdrawn)
+        evidence = (model.evidence or {}).get(name_choice(used))
+        is_flawed = evidence is not None and bool(evidence.flaw)
+        if is_withdrawn or is_flawed:
+            return False
+
+        if self.degrades:
+            return True
+        if not self.degrading:
+            return False
+        names = (*self.degrading, *self.techniques, *self.targeted)
+        return self._permits(names, model, decision, used)
 
 
 DEFAULT_ALLOWANCE = Allowance()

@@ -3,8 +3,8 @@
 A model folder contains `manifest.json`, ONNX segments, and one weights file per variant that its
 segments share. With S stages, and exit e after n_e stages:
 
-    body segment  "i-j"    stages [i, j), 0 <= i < j <= S        tensors of cut i -> tensors of cut j
-    exit segment  "i-jxe"  stages [i, j) and the head of exit e, j = n_e       cut i -> logits
+    body segment  "i-j"    stages [i, j), 0 <= i < j <= S                 cut i -> cut j
+    exit segment  "i-jxe"  stages [i, j) and the head of exit e, j = n_e  cut i -> logits
 
 Cut k is the boundary before stage k. Cut 0 is the raw input. A cut may have several tensors. The
 head of an exit is the layers that turn the tensors of its cut into a prediction. A node runs a
@@ -485,7 +485,7 @@ class Manifest(msgspec.Struct, frozen=True, kw_only=True, dict=True):
         return bounds[index], bounds[index + 1]
 
     def list_segments(
-        self, tier: Tier | None = None, early_exit: bool = False
+        self, tier: Tier | None = None, *, early_exit: bool = False
     ) -> list[tuple[int, int, int | None]]:
         """(start, stop, exit) of all segments that a tier may run; None: any tier.
 

@@ -209,28 +209,33 @@ def locate_files(config: S, folder: Path) -> S:
     changes: dict[str, Any] = {}
     for field in msgspec.structs.fields(config):
         value = getattr(config, field.name)
-        if isinstance(value, msgspec.Struct):
-            located: Any = locate_files(value, folder)
-        elif _are_structs(value):
-            located = {name: locate_files(each, folder) for name, each in value.items()}
-        elif value == field.default:
-            continue
-        elif field.type == FilePath:
-            located = str(folder.absolute() / value)
-        elif field.type == tuple[FilePath, ...]:
-            located = tuple(str(folder.absolute() / path) for path in value)
-        elif field.type == NameOrPath:
-            located = locate_named(value, folder)
-        elif field.type == dict[str, NameOrPath]:
-            located = {name: locate_named(path, folder) for name, path in value.items()}
-        else:
-            continue
+        located = _locate_field(field, value, folder)
         if located is not value:
             changes[field.name] = located
 
     if changes:
         return replace(config, **changes)
     return config
+
+
+def _locate_field(field: msgspec.structs.FieldInfo, value: Any, folder: Path) -> Any:
+    """The value of a field with its paths made absolute, or `value` itself if it has none."""
+    if isinstance(value, msgspec.Struct):
+        return locate_files(value, folder)
+    if _are_structs(value):
+        return {name: locate_files(each, folder) for name, each in value.items()}
+    if value == field.default:
+        return value
+
+    if field.type == FilePath:
+        return str(folder.absolute() / value)
+    if field.type == tuple[FilePath, ...]:
+        return tuple(str(folder.absolute() / path) for path in value)
+    if field.type == NameOrPath:
+        return locate_named(value, folder)
+    if field.type == dict[str, NameOrPath]:
+        return {name: locate_named(path, folder) for name, path in value.items()}
+    return value
 
 
 def list_named_files(config: msgspec.Struct) -> Iterator[str]:
@@ -299,15 +304,8 @@ def _describe_allowed(message: str, kind: Any) -> str:
 
     It is empty unless the error is about an unknown key, a missing key or an invalid value.
     """
-    if not any(
-        words in message
-        for words in (
-            "unknown field",
-            "missing required field",
-            "Invalid enum value",
-            "Invalid value",
-        )
-    ):
+    phrases = ("unknown field", "missing required field", "Invalid enum value", "Invalid value")
+    if not any(phrase in message for phrase in phrases):
         return ""
 
     paths = {
@@ -326,23 +324,38 @@ def _describe_allowed(message: str, kind: Any) -> str:
 
     if "Invalid value" in message:  # of the field that chooses among several structs
         names = _list_tags(parent, place.rpartition(".")[2])
+    elif "enum value" in message:
+        names = _list_literals(kind)
     else:
-        names = _list_literals(kind) if "enum value" in message else list(_map_fields(kind))
+        names = list(_map_fields(kind))
     if not names:
         return ""
 
-    # The first quoted word of the message is the wrong key or value.
+    similar = _suggest_name(message, names, paths)
+    suggestion = f"; did you mean {similar!r}?" if similar else ""
+    return f"{suggestion} (allowed: {', '.join(names)})"
+
+
+def _suggest_name(message: str, names: list[str], paths: dict[str, str]) -> str:
+    """The name that the user may have meant in place of a wrong key or value, or else "".
+
+    Args:
+        message: The error message, whose first quoted word is the wrong key or value.
+        names: The keys or values that are allowed in its place.
+        paths: The keys of all tables, each with its path `table.key`.
+    """
     wrong = re.search(r"`(.*?)`|'(.*?)'", message)
-    similar = ""
-    if wrong is not None and "missing" not in message:
-        similar = (
-            find_similar_name(wrong[1], [*names, *paths])
-            if wrong[1]
-            else find_similar_name(wrong[2] or "", names)
-        )
-        if similar not in names:  # a key of another table
-            similar = paths.get(similar, "")
-    return f"{f'; did you mean {similar!r}?' if similar else ''} (allowed: {', '.join(names)})"
+    if wrong is None or "missing" in message:
+        return ""
+
+    key, value = wrong.groups(default="")
+    if key:
+        similar = find_similar_name(key, [*names, *paths])
+    else:
+        similar = find_similar_name(value, names)
+    if similar in names:
+        return similar
+    return paths.get(similar, "")  # a key of another table
 
 
 def _list_literals(kind: Any) -> list[str]:

@@ -94,14 +94,16 @@ def estimate_request_joules(
     compute_s: Any,
     sent_bytes: Any,
     sending_s: Any,
+    *,
     received_bytes: Any = 0.0,
 ) -> Any:
     """Device energy of one request, without promotion and tail.
 
-        (busy - idle) * compute_s + slope * sent_bytes + base * sending_s + receive slope * received_bytes
+        (busy - idle) * compute_s + slope * sent_bytes + base * sending_s
+            + receive slope * received_bytes
 
     The radio's terms are P * t with P = slope * bytes / t + base. The base power of receiving is
-    neglected, because answers have only a few hundred bytes. Arguments and result are floats or
+    neglected, because responses have only a few hundred bytes. Arguments and result are floats or
     arrays.
     """
     return (

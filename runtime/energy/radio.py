@@ -1,7 +1,7 @@
 """Energy of a device's radio, divided among its transmissions.
 
-    idle --promotion--> active --tail--> idle        a transmission during the tail needs no promotion,
-                          ^        |                 and the tail restarts after it
+    idle --promotion--> active --tail--> idle        a transmission during the tail needs no
+                          ^        |                 promotion, and the tail restarts after it
                           +--------+
 
 Transmissions are served one after another in the given order. If the radio is active or in
@@ -11,7 +11,8 @@ after a promotion.
 The energy of a transmission is its *marginal* energy: the additional energy until the radio is
 idle, compared with the earlier transmissions alone.
 
-    marginal energy = promotion (if it was idle) + active + tail power * (tail length - rest of the previous tail)
+    marginal energy = promotion (if it was idle) + active
+                      + tail power * (tail length - rest of the previous tail)
 
 It is therefore known at the transmission, before the tail ends. The sum over an episode is the
 integral of the power over time, including the whole last tail.

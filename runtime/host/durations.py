@@ -42,7 +42,7 @@ class BusyTime:
         self._state = (0.0, math.inf)
         """The earlier busy time, and the start of the present one."""
 
-    def set(self, is_busy: bool) -> None:
+    def set(self, *, is_busy: bool) -> None:
         """Start or stop."""
         self._state = (self.measure_total_s(), time.perf_counter() if is_busy else math.inf)
 

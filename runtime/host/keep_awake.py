@@ -27,7 +27,7 @@ SPINNER = Path(__file__).with_name("spin.py")
 
 
 @contextlib.contextmanager
-def keep_host_awake(wanted: bool | None = None) -> Iterator[bool]:
+def keep_host_awake(*, wanted: bool | None = None) -> Iterator[bool]:
     """Keep the processors busy during the block. Yields whether they are.
 
     With `wanted` None, `should_keep_awake` decides. Does nothing on systems without the scheduling

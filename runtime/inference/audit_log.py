@@ -59,9 +59,9 @@ class AuditLog:
 
         expected = min(expected, MAX_EXPECTED)
         collapsed = expected / 2
-        log_likelihood_ratio = credit * math.log(collapsed / expected) + (1 - credit) * math.log(
-            (1 - collapsed) / (1 - expected)
-        )
+        if_agreed = math.log(collapsed / expected)
+        if_disagreed = math.log((1 - collapsed) / (1 - expected))
+        log_likelihood_ratio = credit * if_agreed + (1 - credit) * if_disagreed
         self.suspicion = min(max(0.0, self.suspicion + log_likelihood_ratio), ALARM)
         if self.suspicion == ALARM:
             self.withdrawn_s = WITHDRAWN_S

@@ -288,15 +288,15 @@ class BackendSession:
                 return None
             raise
 
-        if self._describe(outputs, has_probe_shapes) != self._describe(
-            self._probe.outputs, has_probe_shapes
-        ) or not _are_finite(outputs):
+        found = self._describe(outputs, has_probe_shapes=has_probe_shapes)
+        expected = self._describe(self._probe.outputs, has_probe_shapes=has_probe_shapes)
+        if found != expected or not _are_finite(outputs):
             raise BackendError(
                 "its outputs have the wrong type or shape, or are not finite", HTTPStatus.OK
             )
         return outputs
 
-    def _describe(self, outputs: list[np.ndarray], has_probe_shapes: bool) -> list[object]:
+    def _describe(self, outputs: list[np.ndarray], *, has_probe_shapes: bool) -> list[object]:
         """The types and shapes of outputs, to compare with the probe's.
 
         Where shapes may differ, only their dimensions are counted.

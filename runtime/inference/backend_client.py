@@ -83,7 +83,7 @@ class BackendConnection:
         def exchange() -> None:
             try:
                 outputs.set_result(
-                    self._post(*_encode_request(inputs, is_binary), limit_s, max_bytes)
+                    self._post(*_encode_request(inputs, is_binary=is_binary), limit_s, max_bytes)
                 )
             except Exception as exc:  # noqa: BLE001  # the caller's thread raises it
                 self.close()
@@ -167,7 +167,7 @@ class BackendConnection:
 
 
 def _encode_request(
-    inputs: Mapping[str, np.ndarray], is_binary: bool
+    inputs: Mapping[str, np.ndarray], *, is_binary: bool
 ) -> tuple[bytes, dict[str, str]]:
     """The body and its headers."""
     described = []

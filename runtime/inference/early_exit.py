@@ -216,6 +216,7 @@ def run_segment(
     start: int,
     stop: int,
     exit: int | None,
+    *,
     early: Sequence[int],
     tensors: Sequence[np.ndarray],
 ) -> SegmentOutput:

@@ -4,7 +4,7 @@ A segment is the stages [start, stop) of one variant, perhaps with the head of a
 passes its tensors down like this:
 
     Engine.run  ->  _Runner, or a _Chain of them  ->  ProviderSession (sessions.py), or
-                    BackendSession (backend.py)
+                                                      BackendSession (backend.py)
 
 Sessions are created when they are first needed, from files that match the manifest's hashes, and
 then kept. All threads share them. A session takes time to load, and has a copy of all weights but
@@ -586,9 +586,8 @@ class _Runner:
 
     def _are_typical(self, tensors: Sequence[np.ndarray]) -> bool:
         """Whether the tensors have exactly the shapes and dtypes of this cut in the manifest."""
-        return [tensor.shape for tensor in tensors] == self._shapes and [
-            tensor.dtype for tensor in tensors
-        ] == self._dtypes
+        has_shapes = [tensor.shape for tensor in tensors] == self._shapes
+        return has_shapes and [tensor.dtype for tensor in tensors] == self._dtypes
 
     def _compute(
         self, tensors: Sequence[np.ndarray], *, is_typical: bool = True, is_large: bool = False

@@ -2,8 +2,8 @@
 
     first       no earlier frame, or the time has gone back             process
     stale       the last processed frame is too old                     process
-    unchanged   the difference to the last processed frame is below
-                the threshold: its prediction applies                       skip
+    unchanged   the difference to the last processed frame is below     skip
+                the threshold, so its prediction applies
     changed     else                                                    process
 
 Frames are compared with the last *processed* frame, so that slow changes accumulate until they

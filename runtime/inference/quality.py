@@ -1,6 +1,6 @@
 """Scores a prediction against a reference, from 0 to 1, in a way that depends on its kind.
 
-    kind        score                                           right from
+    kind        score                                           correct from
     class       1 if the most likely class is the same          1
     labels      share of the labels of either that both have    1
     map         lowest IoU of a class in a segmentation map     0.75

@@ -293,7 +293,7 @@ class SpeedEstimate:
         speed = self._measured or Speed()
         slowdown = (
             speed.get_slowdown(variant)
-            * speed.find_parts_factor(variant, is_whole)
+            * speed.find_parts_factor(variant, is_whole=is_whole)
             * (1.0 if is_alone else speed.speedup)
         )
 

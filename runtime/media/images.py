@@ -411,9 +411,8 @@ def _find_neighbours(
     The first pair is for the pixels before the new ones. A second pair is for those after them,
     unless they have no weight.
     """
-    centres = np.clip(
-        start + (np.arange(count) + 0.5) * (stop - start) / count - 0.5, 0, length - 1
-    ).astype(np.float32)
+    offsets = (np.arange(count) + 0.5) * (stop - start) / count
+    centres = np.clip(start + offsets - 0.5, 0, length - 1).astype(np.float32)
     before = centres.astype(np.intp)
     weights = np.rint((centres - before) * 2**11).astype(np.int32)
     neighbours = [(before, 2**11 - weights)]
@@ -593,7 +592,7 @@ class ImageFiles:
             return ImageFiles([self.files[each] for each in chosen], self.channels, self.frame)
         return decode_image(self.files[index], self.channels, self.frame)
 
-    def __array__(self, dtype: Any = None, copy: bool | None = None) -> np.ndarray:
+    def __array__(self, dtype: Any = None, *, copy: bool | None = None) -> np.ndarray:
         check_size("the data set", math.prod(self.shape))
         return np.stack(list(self)).astype(dtype or self.dtype, copy=False)
 

@@ -32,8 +32,9 @@ if TYPE_CHECKING:
     from av.container import InputContainer
 
 SUFFIXES = frozenset({
-    ".264", ".265", ".3gp", ".asf", ".avi", ".dav", ".dv", ".flv", ".h264", ".h265", ".hevc", ".m2ts", ".m4v", ".mjpeg", ".mkv", ".mov",
-    ".mp4", ".mpeg", ".mpg", ".mts", ".ogv", ".ts", ".webm", ".wmv",
+    ".264", ".265", ".3gp", ".asf", ".avi", ".dav", ".dv", ".flv", ".h264", ".h265", ".hevc",
+    ".m2ts", ".m4v", ".mjpeg", ".mkv", ".mov", ".mp4", ".mpeg", ".mpg", ".mts", ".ogv", ".ts",
+    ".webm", ".wmv",
 })  # fmt: skip
 SILENCE_S = 10.0
 """Time without data after which a live source counts as lost."""
@@ -112,53 +113,71 @@ def read_frames(source: str) -> Generator[VideoFrame]:
     try:
         with ExitStack() as stack:
             container = _open(source, stack)
-            track = container.streams.best("video")
-            if not isinstance(track, av.VideoStream):
-                raise InvalidDataset(f"{name} has no video track")
-            if track.codec_context is None:
-                raise InvalidDataset(f"{name} has a video track of an unknown codec")
-            track.codec_context.options = {"max_pixels": str(MAX_PIXELS)}
-            if track.codec_context.color_trc in _HDR_TRANSFERS:
-                log_state(
-                    "the video is HDR, so the model gets washed-out colours; convert it to SDR",
-                    {"source": name},
-                    "warning",
-                )
+            track = _prepare_track(container, name)
             is_live, packets = _read_packets(source, container, track)
             first_s = None
             for packet in packets:
-                try:
-                    frames = track.decode(packet)
-                except av.FFmpegError:  # the image recovers at the next key frame
-                    log_state(
-                        "a damaged packet of the video is skipped",
-                        {"source": name, "frame": number},
-                        "warning",
-                    )
-                    continue
-                for frame in frames:
-                    at_s = (
-                        frame.time
-                        if frame.time is not None
-                        else number / float(track.guessed_rate or 25)
-                    )
-                    first_s = at_s if first_s is None else first_s
-                    yield VideoFrame(
-                        number,
-                        at_s - first_s,
-                        _convert_frame(frame, float(track.sample_aspect_ratio or 1)),
-                        is_live,
-                    )
+                for frame in _decode_packet(track, packet, name, number):
+                    at_s = _find_time_s(track, frame, number)
+                    if first_s is None:
+                        first_s = at_s
+                    pixels = _convert_frame(frame, float(track.sample_aspect_ratio or 1))
+                    yield VideoFrame(number, at_s - first_s, pixels, is_live)
                     number += 1
     except (av.FFmpegError, OSError) as exc:  # its own text has the password
-        raise InvalidDataset(
-            f"cannot read {f'frame {number} of ' if number else ''}{name}: {exc.strerror}"
-        ) from None
+        place = f"frame {number} of {name}" if number else name
+        raise InvalidDataset(f"cannot read {place}: {exc.strerror}") from None
+
     if not number:
         raise InvalidDataset(f"{name} has no frame that can be decoded")
 
 
-def follow_frames(source: str, is_live: bool | None = None) -> Generator[VideoFrame]:
+def _prepare_track(container: InputContainer, name: str) -> av.VideoStream:
+    """Find the best video track, and limit the size of its frames.
+
+    Raises InvalidDataset if there is none that can be decoded.
+    """
+    import av
+
+    track = container.streams.best("video")
+    if not isinstance(track, av.VideoStream):
+        raise InvalidDataset(f"{name} has no video track")
+    if track.codec_context is None:
+        raise InvalidDataset(f"{name} has a video track of an unknown codec")
+
+    track.codec_context.options = {"max_pixels": str(MAX_PIXELS)}
+    if track.codec_context.color_trc in _HDR_TRANSFERS:
+        log_state(
+            "the video is HDR, so the model gets washed-out colours; convert it to SDR",
+            {"source": name},
+            "warning",
+        )
+    return track
+
+
+def _decode_packet(
+    track: av.VideoStream, packet: Any, name: str, number: int
+) -> list[av.VideoFrame]:
+    """The frames of a packet. A damaged packet has none, and is logged with the frame `number`."""
+    import av
+
+    try:
+        return track.decode(packet)
+    except av.FFmpegError:  # the image recovers at the next key frame
+        log_state(
+            "a damaged packet of the video is skipped", {"source": name, "frame": number}, "warning"
+        )
+        return []
+
+
+def _find_time_s(track: av.VideoStream, frame: av.VideoFrame, number: int) -> float:
+    """A frame's timestamp. Without one, it follows from the frame's number and the frame rate."""
+    if frame.time is None:
+        return number / float(track.guessed_rate or 25)
+    return frame.time
+
+
+def follow_frames(source: str, *, is_live: bool | None = None) -> Generator[VideoFrame]:
     """Every frame of a recording once, or the newest frames of a live source without end.
 
     If `is_live` is None, it is detected from the source. A live source that is lost is opened

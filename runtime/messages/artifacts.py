@@ -1,10 +1,10 @@
 """Messages with which a client gets the manifest of a model, and a node the files of a release.
 
-    client  ManifestQuery(model)        ──►  device      ──►  ManifestFound and the manifest, or Refused
-    node    ChunkQuery(sha256, offset)  ──►  controller  ──►  Chunk and its bytes, or NotHere
+    client  ManifestQuery(model)       ──► device     ──► ManifestFound and the manifest, or Refused
+    node    ChunkQuery(sha256, offset) ──► controller ──► Chunk and its bytes, or NotHere
 
-A node asks for only so many bytes at a time as its link carries, so that answers and heartbeats do
-not wait behind whole files.
+A node asks for only as many bytes at a time as its link carries, so that responses and heartbeats
+do not wait behind whole files.
 """
 
 from __future__ import annotations

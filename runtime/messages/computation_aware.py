@@ -53,9 +53,9 @@ class StragglerSpec(Config, kw_only=True):
 
 
 class AirSpec(Config, kw_only=True):
-    """Over-the-air aggregation, which is MODELLED.
+    """MODELLED over-the-air aggregation: the server gets only a noisy sum of the updates.
 
-    Clients send at the same time, and the server gets only the noisy sum of their updates.
+    The clients send them at the same time.
     """
 
     snr_db: Finite = 20.0

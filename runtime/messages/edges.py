@@ -4,10 +4,10 @@ An edge is a server near the devices, and its service is the work that it does f
 moves that service, for example before switching the edge off: the devices change over to another
 edge.
 
-    device    OfferQuery    ──►  each edge that it trusts  ──►  Offer          up to twice a second
-    operator  DevicesQuery  ──►  the old edge              ──►  DevicesReport  repeated until its devices have left
+    device    OfferQuery   ──► each trusted edge ──► Offer          up to twice a second
+    operator  DevicesQuery ──► the old edge      ──► DevicesReport  until its devices have left
 
-Each question may be lost or repeated. The old edge learns of a move from a release, which is the
+Each query may be lost or repeated. The old edge learns of a move from a release, which is the
 signed configuration that the site's controller gives to all nodes. Its devices learn of the move
 from the next Offer.
 """

@@ -2,11 +2,13 @@
 
 A release has versions of models, and the policies with which devices decide.
 
-node                               controller
-  DeviceReport, NodeReport ──►
-                           ◄──   Rollout: the releases that the node should hold; also sent when they change
-  ChunkQuery               ──►   for the file of a release (runtime/artifacts/release.py), and for the files that it names
-                           ◄──   Chunk
+    node                           controller
+    DeviceReport, NodeReport ──►
+                             ◄──   Rollout: the releases that the node should hold; also sent when
+                                   they change
+    ChunkQuery               ──►   for the file of a release (runtime/artifacts/release.py), and for
+                                   the files that it names
+                             ◄──   Chunk
 """
 
 from __future__ import annotations

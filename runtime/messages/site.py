@@ -6,7 +6,7 @@ machine                                  controller
   MembershipQuery, with its own key ──►  on each new connection
                                     ◄──  Membership; also sent when it changes
                                     ◄──  DeviceCall, on the same connection
-  DeviceReply                      ──►
+  DeviceReply                       ──►
 
 A node confirms a membership with its number, in the Condition of each report.
 """

@@ -102,10 +102,10 @@ class Speed(msgspec.Struct, frozen=True, array_like=True):
             return MAX_SLOWDOWN
         return dict(self.slowdowns).get(variant, self.slowdown)
 
-    def find_parts_factor(self, variant: str, is_whole: bool) -> float:
+    def find_parts_factor(self, variant: str, *, is_whole: bool) -> float:
         """The further factor on the time of a segment.
 
-        `is_whole`: whether it has all stages, and no early exit.
+        `is_whole` says whether the segment has all stages, and no early exit.
         """
         if not is_whole and self.slowdowns and variant == self.slowdowns[0][0]:
             return self.parts_factor
@@ -382,55 +382,65 @@ class JobView(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class Observation(Tagged, kw_only=True):
-    """Everything that a policy may use to decide one request. envs/features turns it into the
-    arrays that an agent sees.
+    """Everything that a policy may use to decide one request.
+
+    The device makes it when the request is due for a decision. It describes the request, and the
+    nodes and links as the device knows them. envs/features turns it into the arrays that an agent
+    sees.
     """
 
     request_id: int
     """The device's own id of the request, which Decided and Refused repeat."""
     model: str
+    """The name of the requested model."""
     at_s: NotNegative
-    """Time since the episode started."""
+    """The time since the episode started."""
     deadline_s: NotNegative
-    """Time left until the request's deadline."""
+    """The time left until the request's deadline."""
     num_in_flight: int
-    """Other unfinished requests of this device."""
+    """The number of other unfinished requests of this device."""
     arrival_rate_per_s: NotNegative
-    """Exponentially weighted estimate with time constant `ARRIVAL_SMOOTHING_S`
+    """The rate at which requests arrive at the device.
+
+    It is an exponentially weighted estimate, with the time constant `ARRIVAL_SMOOTHING_S`
     (runtime/core/reports/trends.py).
     """
     nodes: tuple[NodeView, NodeView, NodeView]
-    """device, edge, cloud"""
+    """The states of the device, the edge and the cloud."""
     links: tuple[LinkView, LinkView]
-    """uplink (device to edge), wan (edge to cloud)"""
+    """The states of the uplink (device to edge) and the WAN (edge to cloud)."""
     neighbours_load: NotNegative = 0.0
-    """Seconds of work per second and core that others offered to the edge between two heartbeats.
+    """The load that others offered to the edge between two heartbeats.
 
-    Above 1 its queue grows.
+    It is in seconds of work per second and core. Above 1, the edge's queue grows.
     """
     radio_idle_s: NotNegative = 0.0
-    """Time since the radio last transmitted a request or a response.
+    """The time since the radio last transmitted a request or a response.
 
-    It is 0 if it has neither promotion nor tail (runtime/energy/radio.py).
+    It is 0 if the radio has neither promotion nor tail (runtime/energy/radio.py).
     """
     trends: Trends = Trends()
+    """Moving averages over the device's recent requests."""
     file_bytes: Count = 0
-    """Size of the input if it is an image file; 0 if it is tensors."""
+    """The size of the input if it is an image file, or 0 if it is tensors."""
     max_similarity: Fraction = 1.0
-    """Largest SSIM between the image and its reconstruction from the data that leave the device.
+    """The privacy limit, which decisions must not exceed.
 
-    Decisions must not exceed it.
+    It is the largest allowed SSIM between the image and its reconstruction from the data that leave
+    the device.
     """
     job: JobView | None = None
-    """The training job that runs alongside inference; None if there is none."""
+    """The training job that runs alongside inference, or None if there is none."""
     version: Version = ""
     """The device's version of the model."""
     tensor_bytes: Count = 0
-    """Size of the input if it is packed, or tensors such as a camera's pixels for a model that
-    takes image files too; else 0.
+    """The size of the input in two special cases, and otherwise 0.
+
+    Either the input is packed, or it is tensors, such as a camera's pixels, for a model that takes
+    image files too.
     """
     contention: tuple[NotNegative, NotNegative, NotNegative] = NO_CONTENTION
-    """Jobs of other devices on edge, wan and cloud (runtime/core/peers/contention.py)."""
+    """The jobs of other devices on edge, WAN and cloud (runtime/core/peers/contention.py)."""
     route: str = ""
     """The edge that the device's routing has chosen (runtime/core/routes.py).
 
@@ -439,23 +449,26 @@ class Observation(Tagged, kw_only=True):
     routes: tuple[RouteView, ...] = ()
     """All routes, if the device has several. A decision may name any of them."""
     num_other_devices: Count = 0
-    """Number of other devices that use the edge, and are not idle."""
+    """The number of other devices that use the edge, and are not idle."""
     response_bytes: Count = msgspec.field(name="answer_bytes", default=0)
-    """Expected size of a server's response."""
+    """The expected size of a server's response."""
     prices: tuple[Price, Price, Price] = NO_PRICES
-    """What the device's goals add to the cost of a miss, a byte and a joule, in multiples of the
-    cost of a miss (runtime/core/accounts.py).
+    """What the device's goals add to the cost of a deadline miss, a byte and a joule.
+
+    The prices are in multiples of the cost of a miss (runtime/core/accounts.py).
     """
     input_scale: NotNegative = 1.0
-    """Size of the input relative to the model's typical one.
+    """The size of the input, relative to the model's typical one.
 
     Compute times and tensor sizes are assumed to be proportional to it.
     """
     waited_s: NotNegative = 0.0
-    """Time since the request's arrival."""
+    """The time since the request's arrival."""
     max_loss: LossLevel = LossLevel.DEGRADED
-    """0 if the caller demands an exact response, 1 while `lossy.max_share` is used up, and
-    otherwise 2.
+    """The highest level of loss that a decision may have.
+
+    It is EXACT (0) if the caller demands an exact response, NAMED (1) while `lossy.max_share` is
+    used up, and otherwise DEGRADED (2).
     """
     pressure: Fraction = 0.0
-    """On a site that may degrade: the highest `CapacityReport.pressure` of the route's servers."""
+    """The highest `CapacityReport.pressure` of the route's servers, on a site that may degrade."""

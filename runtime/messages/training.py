@@ -1,10 +1,15 @@
 """Messages of a training job, from its start to its end.
 
-session ──FitStart──► every node ──FitReady──► session          the job's configuration and the node's role
-client  ──Join──────► aggregator                                 a heartbeat
-aggregator ──Call───► client ──Reply──► aggregator               for example a Round with weights, and a Contribution with an update
-session ──FitInvite─► edge ──► devices ──Enrolment──► session    for devices that the session cannot reach
-session ──FitQuery──► server ──FitReport──► session              progress
+    session ──FitStart──► every node ──FitReady──► session
+        the job's configuration and the node's role
+    client ──Join──► aggregator
+        a heartbeat
+    aggregator ──Call──► client ──Reply──► aggregator
+        for example a Round with weights, and a Contribution with an update
+    session ──FitInvite──► edge ──► devices ──Enrolment──► session
+        for devices that the session cannot reach
+    session ──FitQuery──► server ──FitReport──► session
+        progress
 
 Split and centralised training have further calls (raw_training_data.py), and large weights travel
 in parts (weights.py). The session is the process that starts and follows the job, such as

@@ -1,9 +1,16 @@
 """Messages that carry a job's first and last weights, and those that carry large tensors in parts.
 
-session ──FitStart──► server ──WeightsQuery──► session ──Weights──► server      the weights of a model, at the start
-session ──WeightsQuery──► server ──Weights──► session                           the result
+The weights of a model, at the start:
 
-sender ──TensorPart──► receiver ──PartTaken──► sender ... then the message itself, without tensors
+    session ──FitStart──► server ──WeightsQuery──► session ──Weights──► server
+
+The result:
+
+    session ──WeightsQuery──► server ──Weights──► session
+
+Large tensors, which the message itself then follows without them:
+
+    sender ──TensorPart──► receiver ──PartTaken──► sender ...
 """
 
 from __future__ import annotations

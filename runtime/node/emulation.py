@@ -2,7 +2,8 @@
 
 They lie below its state machine, which therefore knows no more about them than about real links.
 
-    state machine --Send--> this module says when it arrives --> the process or the simulator holds it until then
+    state machine --Send--> this module says when the message arrives
+                            --> the process or the simulator holds it until then
 
 The sender of a message emulates the delay. So a node has its links up, and one link down for each
 downstream node, with a queue of its own. It learns of the downstream nodes from their pings and
@@ -253,13 +254,19 @@ class EmulatedLinks:
         Only peers whose tick is due get one, so call this before a Tick. On a real link the kernel
         reports such progress. The event keeps a peer behind a slow link from counting as lost.
         """
-        return [
-            ConnectionChanged(source="up", peer=peer.name, change="moving", at_s=at_s)
-            for peer in peers
-            if (link := self._throttled or self._to_servers.get(peer.name, self.up)) is not None
-            and peer.connection.next_tick_at_s <= at_s
-            and link.is_moving(self._config.topology.silence_s, at_s)
-        ]
+        events = []
+        for peer in peers:
+            link = self._throttled or self._to_servers.get(peer.name, self.up)
+            is_due = peer.connection.next_tick_at_s <= at_s
+            if (
+                link is not None
+                and is_due
+                and link.is_moving(self._config.topology.silence_s, at_s)
+            ):
+                events.append(
+                    ConnectionChanged(source="up", peer=peer.name, change="moving", at_s=at_s)
+                )
+        return events
 
 
 def make_line(link: LinkConfig) -> Line:

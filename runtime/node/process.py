@@ -211,7 +211,7 @@ class NodeLoop:
             self._workers = stack.enter_context(closing(WorkerSupervisor(config)))
             provision = Provision(config, self._workers)
             self._releases = ReleaseLoader(
-                config, context, provision, policies, wake, self._configurator
+                config, context, provision, policies, wake, configurator=self._configurator
             )
             stack.push(self._record_stop)
             stack.callback(self._releases.close)

@@ -6,7 +6,7 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 
 import numpy as np
 
@@ -38,16 +38,22 @@ def profile_codecs(
     variant: str,
     measured: VariantProfile,
     codecs: Sequence[str],
+    *,
     losses: Mapping[str, float],
     of_input: dict[str, tuple[int, np.ndarray]],
 ) -> dict[str, CodecProfile]:
-    """Codec -> its measurements at every cut of a variant. All tiers get the times of this host.
+    """Measure each codec at every cut of a variant. All tiers get the times of this host.
 
-    `examples`: split -> its examples.
-    `losses`: codec -> share of the correct predictions that it makes wrong.
-    Lossy codecs that are not in `losses` are tested on every example, at every cut.
-    `of_input`: codec -> the bytes that it adds at cut 0, and its seconds there. All variants share
-    these, and the first fills them in.
+    Args:
+        engine: The model's engine.
+        examples: The examples of each split.
+        variant: The name of the variant.
+        measured: The variant's profile without codecs.
+        codecs: The codecs to measure.
+        losses: For some codecs, the share of the correct predictions that they make wrong. The
+            other lossy codecs are tested on every example, at every cut.
+        of_input: For each codec, the bytes that it adds at cut 0, and its seconds there. All
+            variants share these, and the first fills them in.
     """
     has_files = examples[SPLITS[0]].count_file_bytes() is not None
     measured_cuts = range(engine.manifest.num_stages + 1)
@@ -58,7 +64,9 @@ def profile_codecs(
         for codec in codecs
     }
     correct = {
-        split: _grade_predictions(engine, variant, cuts, part, measured.correct[split], losses)
+        split: _grade_predictions(
+            engine, variant, cuts, part, plain=measured.correct[split], losses=losses
+        )
         for split, part in examples.items()
     }
     num_timed = min(
@@ -158,46 +166,60 @@ def _grade_predictions(
     variant: str,
     cuts: Mapping[str, Sequence[int]],
     examples: Examples,
+    *,
     plain: tuple[str, ...],
     losses: Mapping[str, float],
 ) -> dict[str, tuple[tuple[str, ...], ...]]:
     """Find which examples are predicted correctly if a cut is sent with a lossy codec.
 
-    The result is indexed by codec, cut and exit.
+    The result is indexed by codec, cut and exit. `plain` has the correct predictions without a
+    codec. A codec in `losses` is not run: that share of the correct predictions is marked wrong.
     """
     ends = engine.manifest.exit_ends
     kind = make_prediction_kind(engine.manifest)
     lossy = [codec for codec in cuts if not is_lossless(codec)]
-    # Codec -> bool [cut, exit, example]. Every cut starts with `plain`, the correct predictions
-    # without a codec.
-    right = {
-        codec: np.array([[read_bits(line) for line in plain]] * (ends[-1] + 1)) for codec in lossy
-    }
-    # A codec with an estimated loss is not run: that share of the correct predictions is marked
-    # wrong.
+
+    # For each codec, bool [cut, exit, example]. Every cut starts as it is without a codec.
+    without_codec = [read_bits(line) for line in plain]
+    correct = {codec: np.array([without_codec] * (ends[-1] + 1)) for codec in lossy}
     for codec, loss in losses.items():
         for cut in cuts[codec]:
-            for row in right[codec][cut]:
-                indices = np.flatnonzero(row)
-                row[indices[sample_indices(len(indices), math.ceil(loss * len(indices)))]] = False
+            _mark_wrong(correct[codec][cut], loss)
+
     tested = [codec for codec in lossy if codec not in losses]
-    last = max((cut for codec in tested for cut in cuts[codec]), default=0)
+    trials = [(codec, cut) for codec in tested for cut in cuts[codec]]
+    last = max((cut for _, cut in trials), default=0)
 
-    def answer_example(index: int) -> None:
+    def grade_example(index: int) -> None:
         activations = engine.run_to_cuts(variant, examples.inputs(index), last)
-        for codec in tested:
-            for cut in cuts[codec]:
-                decoded = unpack(pack(activations[cut], codec)).tensors
-                if all(
-                    (one == other).all()
-                    for one, other in zip(decoded, activations[cut], strict=True)
-                ):
-                    continue  # the codec left them unchanged, for example integers
-                for exit, end in enumerate(ends):
-                    if cut < end:
-                        right[codec][cut, exit, index] = kind.is_right(
-                            engine.run(variant, cut, end, exit, decoded), examples.labels[index]
-                        )
+        label = examples.labels[index]
+        for codec, cut in trials:
+            for exit, outputs in _run_with_codec(engine, variant, cut, activations[cut], codec):
+                correct[codec][cut, exit, index] = kind.is_right(outputs, label)
 
-    map_in_threads(answer_example, range(len(examples.labels) if tested else 0))
-    return {codec: tuple(write_bits(lines) for lines in found) for codec, found in right.items()}
+    map_in_threads(grade_example, range(len(examples.labels) if tested else 0))
+    return {codec: tuple(map(write_bits, found)) for codec, found in correct.items()}
+
+
+def _mark_wrong(correct: np.ndarray, share: float) -> None:
+    """Clear an evenly spread share of the true values in each row of bool [exit, example]."""
+    for row in correct:
+        indices = np.flatnonzero(row)
+        num_wrong = math.ceil(share * len(indices))
+        row[indices[sample_indices(len(indices), num_wrong)]] = False
+
+
+def _run_with_codec(
+    engine: Engine, variant: str, cut: int, tensors: Tensors, codec: str
+) -> Iterator[tuple[int, Tensors]]:
+    """Pass a cut's tensors through a codec, and yield each later exit with its outputs.
+
+    Nothing is yielded if the codec leaves the tensors unchanged, as it may for integers.
+    """
+    decoded = unpack(pack(tensors, codec)).tensors
+    if all((one == other).all() for one, other in zip(decoded, tensors, strict=True)):
+        return
+
+    for exit, end in enumerate(engine.manifest.exit_ends):
+        if cut < end:
+            yield exit, engine.run(variant, cut, end, exit, decoded)

@@ -458,7 +458,7 @@ class Profile(msgspec.Struct, frozen=True, kw_only=True):
         ]
 
     def find_parts_factor(
-        self, tier: Tier, variant: str, num_stages: int, has_early_exits: bool
+        self, tier: Tier, variant: str, num_stages: int, *, has_early_exits: bool
     ) -> float:
         """The tier's `Speed.find_parts_factor` for a segment of `num_stages` stages.
 
@@ -466,9 +466,8 @@ class Profile(msgspec.Struct, frozen=True, kw_only=True):
         """
         if self.speeds is None:
             return 1.0
-        return self.speeds[TIERS.index(tier)].find_parts_factor(
-            variant, num_stages == self.num_stages and not has_early_exits
-        )
+        is_whole = num_stages == self.num_stages and not has_early_exits
+        return self.speeds[TIERS.index(tier)].find_parts_factor(variant, is_whole=is_whole)
 
     def describe_providers(self) -> list[str]:
         """A line for each tier that computed with other execution providers than the CPU's."""

@@ -177,7 +177,9 @@ def build_reference_profile(
 
     of_input: dict[str, tuple[int, np.ndarray]] = {}
     for name, info in variants.items():
-        measured = profile_codecs(engine, examples, name, info, codecs, spoiled_shares, of_input)
+        measured = profile_codecs(
+            engine, examples, name, info, codecs, losses=spoiled_shares, of_input=of_input
+        )
         variants[name] = replace(
             info, codecs={codec: one.scale_times(to_reference) for codec, one in measured.items()}
         )

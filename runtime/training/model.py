@@ -73,12 +73,13 @@ class ModelJob(NamedTuple):
 def build_model_job(job: FitJob) -> ModelJob:
     """Fill in the job's network, preprocessing and weights from `job.model`.
 
-    The classes are the model's unless the job names others.
+    The classes are the model's unless the job names others. With other classes the head is
+    initialised anew, but keeps its weights for classes of the same name.
 
-    With other classes the head is initialised anew, but keeps its weights for classes of the same
-    name.
-    Raises UnknownModel; InvalidModel for a model that cannot be trained; InvalidConfig if the job's
-    settings do not fit it.
+    Raises:
+        UnknownModel: There is no such model.
+        InvalidModel: The model cannot be trained.
+        InvalidConfig: The job's settings do not fit the model.
     """
     import_from_here()
     spec = find_spec(job.model_name)
@@ -89,13 +90,7 @@ def build_model_job(job: FitJob) -> ModelJob:
             "drlctl fills in fit.network: add your network with `drlctl models add`, and name it"
             " as fit.model"
         )
-    if spec.name in ZOO and not spec.fit.epochs:
-        if job.freezes_layers:
-            raise InvalidModel(
-                f"{spec.name} has random weights, and frozen layers need trained ones: give another"
-                " --model"
-            )
-        spec = replace(spec, fit=replace(spec.fit, seed=job.seed))
+    spec = _seed_untrained_model(spec, job)
 
     served = _load_served_network(spec, len(manifest.classes))
     example = torch.from_numpy(draw_tensor(spec.input, np.random.default_rng(0)))
@@ -123,16 +118,11 @@ def build_model_job(job: FitJob) -> ModelJob:
             " other classes"
         )
 
-    # The model may have a name twice.
-    numbered = replace(job.data, classes=tuple(map(str, range(len(known)))))
     # Only a copy with the model's own classes can be compared with the served network.
-    if classes == known:
-        with_own_head = network
-    else:
-        with_own_head = _build_with_weights(replace(job, data=numbered), served, numbered.classes)
+    with_own_head = network if classes == known else _build_with_own_head(job, served, len(known))
     if not torch.allclose(_compute_logits(with_own_head, example), logits, rtol=1e-3, atol=1e-4):
         raise InvalidModel(
-            f"{job.network.factory} gives other replies than {spec.name} with the same weights."
+            f"{job.network.factory} gives other predictions than {spec.name} with the same weights."
             " Nodes get only its saved floats, so the factory must always create the same other"
             " values"
         )
@@ -161,6 +151,28 @@ def build_model_job(job: FitJob) -> ModelJob:
         **sizes,
     )
     return ModelJob(_change_job(job, facts=facts), (weights, frozen))
+
+
+def _seed_untrained_model(spec: ModelSpec, job: FitJob) -> ModelSpec:
+    """Give the job's seed to a zoo model with random weights. Other models stay as they are.
+
+    Raises InvalidModel if the job would freeze random weights.
+    """
+    if spec.name not in ZOO or spec.fit.epochs:
+        return spec
+    if job.freezes_layers:
+        raise InvalidModel(
+            f"{spec.name} has random weights, and frozen layers need trained ones: give another"
+            " --model"
+        )
+    return replace(spec, fit=replace(spec.fit, seed=job.seed))
+
+
+def _build_with_own_head(job: FitJob, served: nn.Module, num_classes: int) -> nn.Module:
+    """Build the job's network with the classes and the weights of the served one."""
+    # The classes are numbered, because the model may have a name twice.
+    numbered = replace(job.data, classes=tuple(map(str, range(num_classes))))
+    return _build_with_weights(replace(job, data=numbered), served, numbered.classes)
 
 
 def save_result(job: FitJob, weights: np.ndarray, frozen: np.ndarray, path: Path) -> None:

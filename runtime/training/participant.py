@@ -125,18 +125,13 @@ class Participant:
     def _on_whole(self, event: Received) -> None:
         """Handle a message whose tensors have all arrived."""
         peer = event.peer
-        if isinstance(event.message, Routed) and event.source == "down" and event.payload.frames:
-            self._ports.down(peer, Ack(request_id=event.message.request_id))
+        self._acknowledge(event)
 
         match message := event.message:
             case FitStart():
                 self._on_start(peer, message, event.at_s)
-            case FitInvite() if event.source == "up":
-                self._on_invitation(message, event.at_s)
-            case FitInvite() if self.job not in {"", message.job}:
-                self._refuse(peer, message.request_id, self._explain_busy())
             case FitInvite():
-                self._invitations.invite(peer, message)
+                self._route_invitation(event, message)
             case Enrolment():
                 self._invitations.on_enrolment(peer, message)
             case Weights(job=self.job) if self._lacks_weights:
@@ -145,26 +140,53 @@ class Participant:
             case WeightsQuery():
                 self._give_weights(peer, message)
             case FitQuery():
-                if message.job == self.job:
-                    self._wanted_at_s = event.at_s
-                if message.job == self.job and self._node:
-                    self._ports.down(peer, self._report(message.request_id, message.since_round))
-                else:
-                    self._refuse(
-                        peer, message.request_id, f"no job {message.job!r} is running on this node"
-                    )
-            case FitStop() if event.source != "up":
-                self._on_stop(peer, message)
-            case FitStop(job=self.job) if self._is_invited:
-                self._leave(erase=message.erase)
+                self._on_query(peer, message, event.at_s)
+            case FitStop():
+                self._route_stop(event, message)
             case SetTau(job=self.job) if event.source == "down":
                 self._pass_tau(message.tau)
             case Routed(job=self.job) if self._node:
-                # A call or a reply may be in transit.
-                if isinstance(message, Join) and self._parts.is_busy:
-                    event = replace(event, message=replace(message, is_busy=True))
-                self._node.now_s = max(self._node.now_s, event.at_s)
-                self._node.receive(event)
+                self._pass_to_role(self._node, event)
+
+    def _acknowledge(self, event: Received) -> None:
+        """Acknowledge a message with tensors that a downstream node has sent for a job."""
+        if isinstance(event.message, Routed) and event.source == "down" and event.payload.frames:
+            self._ports.down(event.peer, Ack(request_id=event.message.request_id))
+
+    def _route_invitation(self, event: Received, invite: FitInvite) -> None:
+        """Consider an invitation from upstream, or pass a session's on to the devices."""
+        if event.source == "up":
+            self._on_invitation(invite, event.at_s)
+        elif self.job not in {"", invite.job}:
+            self._refuse(event.peer, invite.request_id, self._explain_busy())
+        else:
+            self._invitations.invite(event.peer, invite)
+
+    def _on_query(self, peer: bytes, query: FitQuery, at_s: float) -> None:
+        """Report the job's progress, or refuse if the job is not running here."""
+        is_own_job = query.job == self.job
+        if is_own_job:
+            self._wanted_at_s = at_s
+
+        if is_own_job and self._node:
+            self._ports.down(peer, self._report(query.request_id, query.since_round))
+        else:
+            self._refuse(peer, query.request_id, f"no job {query.job!r} is running on this node")
+
+    def _route_stop(self, event: Received, stop: FitStop) -> None:
+        """Handle a session's FitStop. One from upstream ends only a job with an invitation."""
+        if event.source != "up":
+            self._on_stop(event.peer, stop)
+        elif stop.job == self.job and self._is_invited:
+            self._leave(erase=stop.erase)
+
+    def _pass_to_role(self, node: JobNode, event: Received) -> None:
+        """Give a message of the job to the coroutines of the node's role."""
+        # A call or a reply may be in transit.
+        if isinstance(event.message, Join) and self._parts.is_busy:
+            event = replace(event, message=replace(event.message, is_busy=True))
+        node.now_s = max(node.now_s, event.at_s)
+        node.receive(event)
 
     def set_tau(self, tau: int, at_s: float) -> list[Instruction]:
         """Send the tau of a decision on this node to the server, if the job's tau is decided."""

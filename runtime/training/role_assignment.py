@@ -34,6 +34,9 @@ BETWEEN: tuple[Role, ...] = ("aggregator", "relay", "server")
 `server` is the edge in split learning; the node that aggregates is `root`.
 """
 ROLES_DOWNWARDS: tuple[Role, ...] = ("root", "observer", *BETWEEN, "client", "peer")
+_ROLE_BETWEEN: dict[str, Role] = {"hierarchical": "aggregator", "split": "server"}
+"""The role of the nodes in between, for the architectures in which they do more than relay."""
+_SERVERLESS = ("gossip", "local")
 
 
 class AssignedRole(msgspec.Struct, frozen=True, kw_only=True):
@@ -55,25 +58,23 @@ class AssignedRole(msgspec.Struct, frozen=True, kw_only=True):
 def assign_roles(
     job: FitJob, upstreams: Mapping[str, str], addresses: Mapping[str, str]
 ) -> dict[str, AssignedRole]:
-    """Node name -> role.
+    """Assign a role to each node of a job, by its name.
 
-    `upstreams` maps each name to the upstream node ("" for the topmost), `addresses` to its
-    address.
+    Nodes without downstream nodes are clients, in the order of the mapping. Nodes in between
+    average in a hierarchical job, run the layers behind the cut in split learning, and relay
+    otherwise. If the edge is the job's server, the topmost node takes no part.
 
-    Nodes with none below them are clients, in the order of the mapping. Nodes in between average in
-    a hierarchical job, run the layers behind the cut in split learning, and relay otherwise. If the
-    edge is the job's server, the topmost node takes no part.
-    Raises InvalidInput unless there is one server and one client for each part of the data, or if
-    the clients' names do not fit into a message.
+    Args:
+        job: The job.
+        upstreams: The upstream node of each node, or "" for the topmost.
+        addresses: The address of each node.
+
+    Raises:
+        InvalidInput: There is not one server, and one client for each part of the data. Or the
+            clients' names do not fit into a message.
     """
-    # The edge is the root, so remove the upstream node from the tree.
     if job.root == "edge":
-        topmost = {name for name, upstream in upstreams.items() if not upstream}
-        upstreams = {
-            name: "" if upstream in topmost else upstream
-            for name, upstream in upstreams.items()
-            if upstream
-        }
+        upstreams = _remove_topmost(upstreams)
 
     roots = [name for name, upstream in upstreams.items() if not upstream]
     leaves = [name for name in upstreams if name not in upstreams.values()]
@@ -82,46 +83,63 @@ def assign_roles(
             f"a job of {job.data.num_clients} clients needs as many devices below one server, got"
             f" {leaves} below {roots}"
         )
+    _check_names_fit(job, leaves)
 
+    roles_by_name = {}
+    for name in upstreams:
+        address = addresses[name]
+        downstream = tuple(other for other, upstream in upstreams.items() if upstream == name)
+        if name in leaves:
+            roles_by_name[name] = _assign_client(job, name, address, leaves)
+        elif name in roots:
+            roles_by_name[name] = _assign_root(job, address, downstream, leaves)
+        else:
+            role = _ROLE_BETWEEN.get(job.architecture, "relay")
+            roles_by_name[name] = AssignedRole(address=address, role=role, clients=downstream)
+    return roles_by_name
+
+
+def _remove_topmost(upstreams: Mapping[str, str]) -> dict[str, str]:
+    """The tree without its topmost nodes, so that the nodes below them become the roots."""
+    topmost = {name for name, upstream in upstreams.items() if not upstream}
+    return {
+        name: "" if upstream in topmost else upstream
+        for name, upstream in upstreams.items()
+        if upstream
+    }
+
+
+def _check_names_fit(job: FitJob, clients: list[str]) -> None:
+    """Raise InvalidInput if a round's record of these clients would not fit into a message."""
+    names_bytes = sum(len(name.encode()) + 1 for name in clients)
     # Only clients with their own data add results to a record (see TALLY_BYTES).
-    names_bytes = sum(len(name.encode()) + 1 for name in leaves)
-    results_bytes = (2 * TALLY_BYTES + WORST_CLASS_BYTES) * len(leaves)
+    results_bytes = (2 * TALLY_BYTES + WORST_CLASS_BYTES) * len(clients)
     record_bytes = 2 * names_bytes + results_bytes if job.data.is_own else names_bytes
     if record_bytes > NAMES_BYTES:
         raise InvalidInput(
-            f"the names of {len(leaves)} clients exceed {NAMES_BYTES} bytes; use fewer clients or"
+            f"the names of {len(clients)} clients exceed {NAMES_BYTES} bytes; use fewer clients or"
             " shorter names"
         )
 
-    hierarchical = job.architecture == "hierarchical"
-    is_serverless = job.architecture in {"gossip", "local"}
-    between: Role = (
-        "aggregator" if hierarchical else "server" if job.architecture == "split" else "relay"
-    )
-    roles_by_name = {}
-    for name in upstreams:
-        downstream = tuple(other for other, upstream in upstreams.items() if upstream == name)
-        if name in leaves:
-            knows_all = job.architecture == "gossip" or (
-                job.stragglers is not None and job.stragglers.rule == "backup"
-            )
-            # A peer of a `local` job knows only itself, so it has nobody to send gossip to.
-            others = tuple(leaves) if knows_all else (name,) if is_serverless else ()
-            roles_by_name[name] = AssignedRole(
-                address=addresses[name],
-                role="peer" if is_serverless else "client",
-                clients=others,
-                client=leaves.index(name),
-            )
-        elif name in roots:
-            role: Role = "observer" if is_serverless else "root"
-            roles_by_name[name] = AssignedRole(
-                address=addresses[name],
-                role=role,
-                clients=downstream if hierarchical else tuple(leaves),
-            )
-        else:
-            roles_by_name[name] = AssignedRole(
-                address=addresses[name], role=between, clients=downstream
-            )
-    return roles_by_name
+
+def _assign_client(job: FitJob, name: str, address: str, leaves: list[str]) -> AssignedRole:
+    """The role of a node that trains, which is one of the `leaves` of the tree."""
+    has_backups = job.stragglers is not None and job.stragglers.rule == "backup"
+    if job.architecture == "gossip" or has_backups:
+        others = tuple(leaves)
+    elif job.architecture == "local":
+        others = (name,)  # it knows only itself, so it has nobody to send gossip to
+    else:
+        others = ()
+
+    role: Role = "peer" if job.architecture in _SERVERLESS else "client"
+    return AssignedRole(address=address, role=role, clients=others, client=leaves.index(name))
+
+
+def _assign_root(
+    job: FitJob, address: str, downstream: tuple[str, ...], leaves: list[str]
+) -> AssignedRole:
+    """The role of the topmost node of a job."""
+    role: Role = "observer" if job.architecture in _SERVERLESS else "root"
+    clients = downstream if job.architecture == "hierarchical" else tuple(leaves)
+    return AssignedRole(address=address, role=role, clients=clients)

@@ -18,11 +18,10 @@ from drlctl.runtime.training.split.rounds import start_split_device, start_split
 
 
 def start_role(node: JobNode, role: Role) -> JobLoop | FederatedClient | None:
-    """Start the role.
+    """Start a node's role.
 
-    Returns it if it has something to show: a server's records, or a client's view of the job.
+    Returns the role if it has something to show: a server's records, or a client's view of the job.
     """
-    job = node.job
     if role in {"client", "peer"}:
         node.spawn(node.send_heartbeats(node.prepared.num_examples))
 
@@ -39,15 +38,24 @@ def start_role(node: JobNode, role: Role) -> JobLoop | FederatedClient | None:
             start_split_edge(node)
         case "peer":
             GossipPeer(node)
-        case "client" if job.architecture == "centralised":
-            offer_examples(node)
-        case "client" if job.architecture == "split":
-            start_split_device(node)
         case "client":
-            if job.secure_aggregation:
-                accept_masking(node)
-            return FederatedClient(node)
+            return _start_client(node)
     return None
+
+
+def _start_client(node: JobNode) -> FederatedClient | None:
+    """Let a client accept the calls of its job's architecture."""
+    job = node.job
+    if job.architecture == "centralised":
+        offer_examples(node)
+        return None
+    if job.architecture == "split":
+        start_split_device(node)
+        return None
+
+    if job.secure_aggregation:
+        accept_masking(node)
+    return FederatedClient(node)
 
 
 def _make_server(node: JobNode) -> JobLoop:

@@ -212,21 +212,25 @@ class FitSession:
     ) -> FitReport:
         """Follow the job until it is done, and restore the roles of nodes that restart.
 
-        `on_trouble` gets each new message of the server about a job that continues.
-        Returns the last report, with the records of all rounds. Raises RoundFailed if the job
-        failed, PeerLost if the server does not answer, or if the server or all clients have ended.
+        Args:
+            on_record: Called with each new record, and the report that has brought it.
+            timeout_s: How long the job may take.
+            on_trouble: Called with each new message of the server about a job that continues.
+
+        Returns:
+            The last report, with the records of all rounds.
+
+        Raises:
+            RoundFailed: The job has failed.
+            PeerLost: The server does not answer, the server or all clients have ended, or the job
+                is not done within `timeout_s`.
         """
         records: dict[int, RoundRecord] = {}
         until_s = time.perf_counter() + timeout_s
         check_at_s = 0.0
         message = ""
         while True:
-            report = self.report(max(records, default=0))
-            for record in report.records:
-                records[record.round] = record
-                if on_record is not None:
-                    on_record(record, report)
-
+            report = self._fetch_new_records(records, on_record)
             if report.phase == "failed":
                 raise RoundFailed(f"job {self.job.name!r}: {report.message}")
             if report.message not in {"", message}:
@@ -245,6 +249,19 @@ class FitSession:
                 self.revive()
                 check_at_s = time.perf_counter() + CHECK_S
             self._sessions[self._server].receive(POLL_S)  # only a pause; a message is dropped
+
+    def _fetch_new_records(
+        self,
+        records: dict[int, RoundRecord],
+        on_record: Callable[[RoundRecord, FitReport], None] | None,
+    ) -> FitReport:
+        """Add the records of later rounds to `records`, and return the server's report."""
+        report = self.report(max(records, default=0))
+        for record in report.records:
+            records[record.round] = record
+            if on_record is not None:
+                on_record(record, report)
+        return report
 
     def report(self, since_round: int = 0, patience_s: float = PREPARE_S) -> FitReport:
         """The server's report.

@@ -69,28 +69,36 @@ def make_trainer(prepare: Prepare, after_step: AfterStep) -> Trainer:
 def choose_hardware(prepare: Prepare, train_on: str) -> tuple[Hardware, str]:
     """Choose the hardware on which the node trains, and return it with a name for users.
 
-    Raises InvalidConfig for a missing GPU.
-
     `train_on` is the operator's choice: `cpu`, `cpu:THREADS`, `cuda`, `cuda:INDEX` or `mps`. If it
     is empty, a job on the clients' own data gets a CUDA GPU or else all cores, and any other job
-    gets one core.
+    gets one core. Only the clients of federated and hierarchical jobs may use a GPU or more than
+    one core.
 
-    Only the clients of federated and hierarchical jobs may use a GPU or more than one core.
+    Raises InvalidConfig for a missing GPU.
     """
     job = prepare.job
     may_choose = prepare.role == "client" and job.architecture in AVERAGED
-    kind, _, number = (train_on or ("cuda" if torch.cuda.is_available() else "cpu")).partition(":")
+    choice = train_on
+    if not choice:
+        choice = "cuda" if torch.cuda.is_available() else "cpu"
     if not may_choose or not (train_on or job.data.is_own):
-        hardware = ONE_CORE
-    elif kind == "cpu":
+        return ONE_CORE, _name_cores(ONE_CORE)
+
+    kind, _, number = choice.partition(":")
+    if kind == "cpu":
         hardware = Hardware(threads=int(number or count_usable_cores()))
-    elif kind == "cuda" and int(number or 0) < torch.cuda.device_count():
-        return Hardware(device=f"cuda:{number or 0}"), torch.cuda.get_device_name(int(number or 0))
-    elif kind == "mps" and torch.backends.mps.is_available():
+        return hardware, _name_cores(hardware)
+    if kind == "cuda":
+        index = number or "0"
+        if int(index) < torch.cuda.device_count():
+            return Hardware(device=f"cuda:{index}"), torch.cuda.get_device_name(int(index))
+    if kind == "mps" and torch.backends.mps.is_available():
         return Hardware(device=kind), "Apple GPU"
-    else:
-        raise InvalidConfig(
-            f"torch {torch.__version__} finds no {train_on} on this node; install a build of torch"
-            " for it, or --train-on cpu"
-        )
-    return hardware, f"{hardware.threads} core{'s' if hardware.threads > 1 else ''}"
+    raise InvalidConfig(
+        f"torch {torch.__version__} finds no {train_on} on this node; install a build of torch"
+        " for it, or --train-on cpu"
+    )
+
+
+def _name_cores(hardware: Hardware) -> str:
+    return f"{hardware.threads} core{'s' if hardware.threads > 1 else ''}"

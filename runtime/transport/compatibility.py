@@ -7,7 +7,8 @@ value, it is therefore the older one.
 No version may change these two things:
 
     b"drl" + number                              begins every message
-    b"drl" + number + b"!" + software version    the notice, with which a listener answers what it cannot read for such a reason
+    b"drl" + number + b"!" + software version    the notice, with which a listener answers what it
+                                                 cannot read for such a reason
 
 Only messages that cannot be decoded are checked here, so normal requests have no overhead.
 """

@@ -305,17 +305,17 @@ class ConnectionGuard:
                 self._close(fd)
 
     def _may_wait(self, now_s: float) -> bool:
-        """Whether a check of many connections can wait, as the process has hardly grown since.
+        """Whether a check of many connections can wait.
 
-        The growth is counted from the last check.
+        It can for a while if the process has hardly grown since the last one.
         """
-        if len(self._connections) * CONNECTION_S <= CHECK_S:
+        pause_s = len(self._connections) * CONNECTION_S
+        if pause_s <= CHECK_S:
             return False
+
         now_bytes = memory_bytes()
-        if (
-            now_s - self._checked_at_s < len(self._connections) * CONNECTION_S
-            and now_bytes - self._checked_memory_bytes < 8 * LARGE_BYTES
-        ):
+        has_grown = now_bytes - self._checked_memory_bytes >= 8 * LARGE_BYTES
+        if now_s - self._checked_at_s < pause_s and not has_grown:
             return True
         self._checked_memory_bytes = now_bytes
         return False

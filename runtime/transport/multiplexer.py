@@ -3,8 +3,7 @@
 `send` puts a request into `_inbox`, and returns a future. The multiplexer's own thread moves the
 request on:
 
-    _inbox  ->  _unsent, until there is a connection  ->  _sent, until the reply completes the
-                future
+    _inbox -> _unsent, until there is a connection -> _sent, until the reply completes the future
 
 If the connection breaks, the sent requests go back to `_unsent`, once.
 """

@@ -272,7 +272,12 @@ class Context:
         if self.keyring is None:
             check_listen(address)
         return Router(
-            self._context, address, self.keyring, max_part_bytes, max_unread, stranger_bytes
+            self._context,
+            address,
+            self.keyring,
+            max_part_bytes=max_part_bytes,
+            max_unread=max_unread,
+            stranger_bytes=stranger_bytes,
         )
 
     def open_dealer(
@@ -302,7 +307,14 @@ class Context:
             )
         if key and own is None:
             own = (self.keyring or Keyring(get_keys_dir())).own
-        return Dealer(self._context, address, is_watched, own, has_heartbeats, counts_attempts)
+        return Dealer(
+            self._context,
+            address,
+            is_watched=is_watched,
+            own=own,
+            has_heartbeats=has_heartbeats,
+            counts_attempts=counts_attempts,
+        )
 
     def close(self) -> None:
         """Stop the I/O thread after all sockets are closed. Safe to call twice."""
@@ -326,6 +338,7 @@ class Router:
         context: zmq.Context[zmq.Socket[bytes]],
         address: str,
         keyring: Keyring | None,
+        *,
         max_part_bytes: int,
         max_unread: int,
         stranger_bytes: int,
@@ -338,7 +351,7 @@ class Router:
         self._last_part: zmq.Frame | None = None
         if keyring is not None:
             # libzmq counts the ids of peers from rand(). A peer may choose its id, and must not
-            # guess one to which answers still go.
+            # guess one to which replies still go.
             ctypes.CDLL(None).srand(secrets.randbits(31))
 
         with _reserve(address), contextlib.ExitStack() as undo:
@@ -383,12 +396,7 @@ class Router:
             peer = sender.bytes
             frames = _recv(self._socket) or []
             key = read_key(sender) if self._keyring else b""
-            if peer not in self.guard.accounts:
-                with contextlib.suppress(zmq.ZMQError):  # inproc:// has no descriptors
-                    self.guard.accounts[peer] = PeerAccount(int(sender.get(zmq.SRCFD)), key)
-            if account := self.guard.accounts.get(peer):
-                size = sum(map(len, frames))
-                account.read_bytes += size + OVERHEAD_BYTES * (len(frames) + size // PART_BYTES)
+            self._record_read(peer, sender, key, frames)
             if not frames:
                 log.warning(
                     "closed a connection that sent a message of more than %d parts", MAX_PARTS
@@ -402,6 +410,15 @@ class Router:
             self._last_part = sender
             if self.sender is not None:
                 return peer, frames
+
+    def _record_read(self, peer: bytes, sender: zmq.Frame, key: bytes, frames: list[Frame]) -> None:
+        """Add a message's bytes to the guard's account of its peer, opening one if necessary."""
+        if peer not in self.guard.accounts:
+            with contextlib.suppress(zmq.ZMQError):  # inproc:// has no descriptors
+                self.guard.accounts[peer] = PeerAccount(int(sender.get(zmq.SRCFD)), key)
+        if account := self.guard.accounts.get(peer):
+            size = sum(map(len, frames))
+            account.read_bytes += size + OVERHEAD_BYTES * (len(frames) + size // PART_BYTES)
 
     def send(self, peer: bytes, frames: Sequence[Frame]) -> bool:
         """Queue a message for a peer; False if it is disconnected or its queue is full."""
@@ -444,6 +461,7 @@ class Dealer:
         self,
         context: zmq.Context[zmq.Socket[bytes]],
         address: str,
+        *,
         is_watched: bool = False,
         own: OwnKey | None = None,
         has_heartbeats: bool = False,
@@ -468,7 +486,7 @@ class Dealer:
         if own is not None:
             use_keys(self._socket, own, server_key)
         self.monitor = (
-            Monitor(self._socket, zmq.EVENT_HANDSHAKE_SUCCEEDED, counts_attempts)
+            Monitor(self._socket, zmq.EVENT_HANDSHAKE_SUCCEEDED, with_attempts=counts_attempts)
             if is_watched
             else None
         )
@@ -601,7 +619,7 @@ class Monitor:
     """The connections that a socket opens and closes."""
 
     def __init__(
-        self, watched: zmq.Socket[bytes], opened: int, with_attempts: bool = False
+        self, watched: zmq.Socket[bytes], opened: int, *, with_attempts: bool = False
     ) -> None:
         """`opened`: libzmq's event that counts as the beginning of a connection."""
         events = (
@@ -660,8 +678,8 @@ class Waker:
 
     def __init__(self) -> None:
         self._reader, self._writer = socket.socketpair()
-        self._reader.setblocking(False)
-        self._writer.setblocking(False)
+        self._reader.settimeout(0)  # non-blocking
+        self._writer.settimeout(0)
         self.handle = self._reader.fileno()
 
     def wake(self) -> None:
@@ -809,7 +827,7 @@ def _reserve(address: str) -> Iterator[None]:
 def _has_listener(path: Path) -> bool:
     """Whether a process listens on this Unix socket."""
     with socket.socket(socket.AF_UNIX) as probe:
-        probe.setblocking(False)
+        probe.settimeout(0)  # non-blocking
         return probe.connect_ex(str(path)) != errno.ECONNREFUSED
 
 
@@ -839,9 +857,9 @@ def _recv(sock: zmq.Socket[bytes]) -> list[Frame] | None:
         while True:
             part = sock.recv(_NOW, copy=False)
             if len(frames) + len(divided) == MAX_PARTS:
-                while part.more:
-                    part = sock.recv(_NOW, copy=False)
+                _discard_rest(sock, part)
                 return []
+
             frame: Frame = part.buffer
             if divided or len(frame) == PART_BYTES:
                 divided.append(frame)
@@ -854,6 +872,12 @@ def _recv(sock: zmq.Socket[bytes]) -> list[Frame] | None:
                 return frames
     except zmq.Again:  # only before the first part, because all parts of a message arrive together
         return None
+
+
+def _discard_rest(sock: zmq.Socket[bytes], part: zmq.Frame) -> None:
+    """Read and drop the parts of a message that follow `part`."""
+    while part.more:
+        part = sock.recv(_NOW, copy=False)
 
 
 def _send(sock: zmq.Socket[bytes], frames: Sequence[Frame]) -> bool:

@@ -130,7 +130,7 @@ def get_rate(trace: RateTrace, rates: Sequence[float], at_s: float) -> float:
     return rates[int((at_s - trace.zero_s) / GRID_S) % len(rates)]
 
 
-def send_payload(
+def send_payload(  # noqa: PLR0917  # numba compiles it
     line: Line,
     trace: RateTrace,
     rates: Sequence[float],

@@ -101,7 +101,7 @@ def profile_live(scenario: Scenario, progress: Progress) -> tuple[Profile, Resid
     ensure_model(scenario.model, progress=progress)
     with (
         start_scenario_nodes(scenario) as nodes,
-        keep_host_awake(scenario.evaluation.keep_awake) as awake,
+        keep_host_awake(wanted=scenario.evaluation.keep_awake) as awake,
     ):
         profile, residuals = _profile_nodes(scenario, nodes, progress)
     return replace(profile, kept_awake=awake), residuals

@@ -268,6 +268,6 @@ class Worker:
             info.head_s[tier][head] for head in heads
         )
         stages_s *= self._profile.find_parts_factor(
-            tier, run.variant, stop - run.start, bool(run.early)
+            tier, run.variant, stop - run.start, has_early_exits=bool(run.early)
         )
         return RunCost(stages_s, codec_s, exit)

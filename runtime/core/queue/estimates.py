@@ -32,7 +32,7 @@ def estimate_work(request: Request, plan: Plan, tier: int, speed: Speed) -> tupl
     """
     variant = plan.decision.variant
     is_whole = sum(plan.has_stages) == 1 and not plan.decision.early_exit
-    slowdown = speed.get_slowdown(variant) * speed.find_parts_factor(variant, is_whole)
+    slowdown = speed.get_slowdown(variant) * speed.find_parts_factor(variant, is_whole=is_whole)
     full_slowdown = speed.slowdown
     stages_s = plan.reference_s[tier] * request.scale * slowdown / full_slowdown
 

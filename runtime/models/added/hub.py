@@ -44,7 +44,9 @@ TOKENS = "last_hidden_state"
 """The output of an encoder of transformers, with a vector for each token."""
 
 _TARGET = re.compile(
-    rf"{SCHEME}(?P<repository>[\w.-]+/(?P<name>[\w.-]+))(@(?P<revision>refs/pr/\d+|[\w.-]+))?(/(?P<path>.+\.onnx))?"
+    rf"{SCHEME}(?P<repository>[\w.-]+/(?P<name>[\w.-]+))"
+    r"(@(?P<revision>refs/pr/\d+|[\w.-]+))?"
+    r"(/(?P<path>.+\.onnx))?"
 )
 _ALL_WEIGHTS = re.compile(r"model(-\d+-of-\d+)?\.safetensors(\.index\.json)?")
 """The names that transformers gives to its weights, also if they are in several files."""
@@ -146,7 +148,7 @@ def download(repository: str, file: str, revision: str | None = None) -> Path:
         return Path(hub.hf_hub_download(repository, file, revision=revision))
 
 
-def network(folder: str, is_pooled: bool = False) -> Any:
+def network(folder: str, *, is_pooled: bool = False) -> Any:
     """The trained network of transformers or timm in a folder, in float32 and evaluation mode.
 
     `is_pooled`: the network returns only the tokens' vectors, because `pooler_output` looks like

@@ -19,7 +19,8 @@ from drlctl.runtime.host.extras import needs_extra
 from drlctl.runtime.models.added.published import read_config
 
 _FETCHES = re.compile(
-    r'"(auto_map|quantization_config|\w*_implementation\w*|\w*backbone\w*|\w*timm\w*|model_args|\w*path)":'
+    r'"(auto_map|quantization_config|\w*_implementation\w*|\w*backbone\w*'
+    r'|\w*timm\w*|model_args|\w*path)":'
     r' (?!null|false|"")'
 )
 """Matches the configuration keys that can make transformers load files or code.

@@ -78,10 +78,8 @@ def infer_typical_inputs(
 ) -> list[TensorSpec]:
     """The tensors of a request, for a model without arrays as examples.
 
-    Variable axes are as in the options, else assumed.
-
-    `length`: for variable axes other than the first axis and those of an image. Raises InvalidModel
-    and InvalidConfig.
+    Variable axes have the lengths in the options. Otherwise they are assumed, and get `length`
+    unless they are the first axis or those of an image. Raises InvalidModel and InvalidConfig.
     """
     names = [own.name for own in types]
     if unknown := [name for name in options.further_inputs if name not in names[1:]]:
@@ -90,10 +88,11 @@ def infer_typical_inputs(
             f" {', '.join(names[1:]) or 'none'}"
         )
 
-    given = {name: spec.shape for name, spec in options.further_inputs.items()} | (
-        {names[0]: options.shape} if options.shape else {}
-    )
-    length = options.shape[-1] if options.shape else length
+    given = {name: spec.shape for name, spec in options.further_inputs.items()}
+    if options.shape:
+        given[names[0]] = options.shape
+        length = options.shape[-1]
+
     specs = []
     for own in types:
         if own.dtype == "text" or (own.shape is None and own.name not in given):
@@ -101,24 +100,23 @@ def infer_typical_inputs(
                 f"the input {own.name!r} is {own}, so drlctl cannot make one up; give some with"
                 " --example FILE.npz"
             )
-        if len(own.shape or ()) == 4:
-            assumed: tuple[int, ...] = (1, 3, IMAGE_SIDE, IMAGE_SIDE)
-        else:
-            assumed = (1, *[length] * len(own.shape or ()))
 
-        # Without a given shape, each variable axis takes its assumed length. `assumed` may have a
-        # spare entry.
-        shape = given.get(
-            own.name,
-            tuple(
-                other if fixed is None else fixed
-                for fixed, other in zip(own.shape or (), assumed, strict=False)
-            ),
-        )
+        shape = given.get(own.name, _assume_shape(own.shape or (), length))
         if not own.allows(shape):
             raise InvalidModel(f"the input {own.name!r} is {own}, got {'x'.join(map(str, shape))}")
         specs.append(TensorSpec(shape=shape, dtype=own.dtype))
     return specs
+
+
+def _assume_shape(declared: Sequence[int | None], length: int) -> tuple[int, ...]:
+    """Give each variable axis of a declared shape its assumed length."""
+    if len(declared) == 4:
+        assumed: tuple[int, ...] = (1, 3, IMAGE_SIDE, IMAGE_SIDE)
+    else:
+        assumed = (1, *[length] * len(declared))  # with a spare entry
+    return tuple(
+        other if fixed is None else fixed for fixed, other in zip(declared, assumed, strict=False)
+    )
 
 
 def can_take_sounds(inputs: Sequence[TensorSpec]) -> bool:

@@ -47,6 +47,7 @@ A ZipMap can also have other scores, which their sum shows.
 _EMBEDDINGS = ("embed", "feature", "hidden", "pool")
 """Parts of the names that networks give to embeddings. Their shapes are those of logits."""
 _SUM_TOLERANCE = 0.01
+_PLAIN_TENSORS = Source(UNKNOWN, Settings(prediction_type=TENSORS))
 
 
 class TrialRun(NamedTuple):
@@ -100,61 +101,84 @@ def find_meaning(
 def _infer_kind(given: Settings, known: Settings, seen: TrialRun) -> Source:
     """Infer the kind of the prediction.
 
-    The result has no settings if another source already gives the kind.
+    The first rule that applies decides. The result has no settings if another source already gives
+    the kind.
 
-    `given`: the user's options. `known`: these options merged with the published settings. The
-    first rule that applies decides.
+    Args:
+        given: The user's options.
+        known: These options, merged with the published settings.
+        seen: The network's outputs for one example.
     """
-    plain_tensors = Source(UNKNOWN, Settings(prediction_type=TENSORS))
     if given.boxes and not given.prediction_type:
         return Source(OPTION, Settings(prediction_type=BOXES))
     if seen.has_labels:
-        if given.prediction_type not in (None, CLASS):
-            raise InvalidConfig(
-                "--data has one class for each example, but the prediction is"
-                f" {given.prediction_type}; give the data with --unlabelled"
-            )
-        return Source(
-            "the labels of --data",
-            Settings() if known.prediction_type == CLASS else Settings(prediction_type=CLASS),
-        )
+        return _infer_kind_from_labels(given, known)
     if known.prediction_type:
         return Source(ASSUMED, Settings())
     if seen.size and _find_layout_by_name(seen):
         return Source(ASSUMED, Settings(prediction_type=BOXES))
 
-    # Its label need not be the class with the highest score.
+    # The label of such a classifier need not be the class with the highest score.
     if "SVMClassifier" in seen.last_operators.values():
-        return plain_tensors
+        return _PLAIN_TENSORS
 
     name = _find_scores_name(known, seen)
-    # One of several outputs is taken for the scores only if a setting or a ZipMap points to a
-    # classifier.
-    if name is None or not (
-        known.output
-        or len(seen.outputs) == 1
-        or known.classes
-        or seen.last_operators.get(name) == "ZipMap"
-    ):
-        return plain_tensors
+    if name is None or not _may_be_scores(name, known, seen):
+        return _PLAIN_TENSORS
+    return _infer_kind_from_scores(name, known, seen)
 
+
+def _infer_kind_from_labels(given: Settings, known: Settings) -> Source:
+    """Labelled data make the network a classifier. Raises InvalidConfig if the user disagrees."""
+    if given.prediction_type not in (None, CLASS):
+        raise InvalidConfig(
+            "--data has one class for each example, but the prediction is"
+            f" {given.prediction_type}; give the data with --unlabelled"
+        )
+
+    settings = Settings() if known.prediction_type == CLASS else Settings(prediction_type=CLASS)
+    return Source("the labels of --data", settings)
+
+
+def _may_be_scores(name: str, known: Settings, seen: TrialRun) -> bool:
+    """Whether an output may be taken for the scores of classes.
+
+    One of several outputs may only if a setting or a ZipMap points to a classifier.
+    """
+    if len(seen.outputs) == 1 or known.output or known.classes:
+        return True
+    return seen.last_operators.get(name) == "ZipMap"
+
+
+def _infer_kind_from_scores(name: str, known: Settings, seen: TrialRun) -> Source:
+    """Infer the kind of the prediction from the output `name`, which may have class scores."""
     last = seen.last_operators.get(name, "")
+    is_sigmoid = last == "Sigmoid"
+
     if seen.outputs[name].size == 1:  # a binary classifier, a single label, or any other number
-        if len(known.classes or ()) == 2 or (last == "Sigmoid" and not known.classes):
+        is_binary = len(known.classes) == 2 if known.classes else is_sigmoid
+        if is_binary:
             return Source(ASSUMED, Settings(prediction_type=CLASS))
-        if last != "Sigmoid":
-            return plain_tensors
+        if not is_sigmoid:
+            return _PLAIN_TENSORS
+
     if last in _NORMALISING or last.endswith("Classifier"):
         return Source(GRAPH, Settings(prediction_type=CLASS))
-    if last == "Sigmoid":  # independent scores, of which several can be high
+    if is_sigmoid:  # independent scores, of which several can be high
         if known.classes:
             return Source(ASSUMED, Settings(prediction_type=LABELS))
-        return plain_tensors
-
-    is_embedding = any(part in name.lower() for part in _EMBEDDINGS)
-    if known.classes or known.scores or name == LOGITS or (seen.size and not is_embedding):
+        return _PLAIN_TENSORS
+    if _suggests_classifier(name, known, seen):
         return Source(ASSUMED, Settings(prediction_type=CLASS))
-    return plain_tensors
+    return _PLAIN_TENSORS
+
+
+def _suggests_classifier(name: str, known: Settings, seen: TrialRun) -> bool:
+    """Whether the settings, the output's name or an image as the input suggest a classifier."""
+    if known.classes or known.scores or name == LOGITS:
+        return True
+    is_embedding = any(part in name.lower() for part in _EMBEDDINGS)
+    return seen.size is not None and not is_embedding
 
 
 # ----------------------------------------------------------------

@@ -250,11 +250,11 @@ def _infer_geometry(processor: _Processor, kind: str) -> tuple[Settings, bool]:
     """The settings for resizing and cropping, and whether they exactly reproduce the processor."""
     if not processor.do_resize or processor.size is None:
         return Settings(), False
+
     # A single number is the shorter side if the processor's default is one too. Those defaults are
     # the dictionaries.
-    size = _as_size(
-        processor.size, square=not isinstance(_DEFAULTS.get(kind, {}).get("size"), dict)
-    )
+    default_size = _DEFAULTS.get(kind, {}).get("size")
+    size = _as_size(processor.size, square=not isinstance(default_size, dict))
     if processor.do_center_crop:
         crop = _get_sides(_as_size(processor.crop_size, square=True))
     else:
@@ -273,21 +273,27 @@ def _infer_geometry(processor: _Processor, kind: str) -> tuple[Settings, bool]:
         # It stretches, and then crops.
         return Settings(size=crop, fit="crop", resize=min(sides), rounding="down"), False
 
-    side = size.shortest_edge
-    if side is None:
+    if size.shortest_edge is None:
         return Settings(), False
+    settings, is_exact = _fit_shorter_side(processor, kind, size.shortest_edge, crop)
+    return settings, plain and is_exact
+
+
+def _fit_shorter_side(
+    processor: _Processor, kind: str, side: int, crop: tuple[int, int] | None
+) -> tuple[Settings, bool]:
+    """The settings for a processor that resizes the shorter side, and whether they are exact."""
+    is_convnext = kind == "convnext"
     if crop:
-        return Settings(size=crop, fit="crop", resize=side, rounding="down"), plain and side >= max(
-            crop
-        ) and kind != "convnext"
-    if kind == "convnext" and side < _CONVNEXT_STRETCHES:
+        settings = Settings(size=crop, fit="crop", resize=side, rounding="down")
+        return settings, side >= max(crop) and not is_convnext
+    if is_convnext and side < _CONVNEXT_STRETCHES:
         resize = int(side / processor.crop_pct)
-        return Settings(
-            size=(side, side), fit="crop", resize=resize, rounding="down"
-        ), plain and resize >= side
+        settings = Settings(size=(side, side), fit="crop", resize=resize, rounding="down")
+        return settings, resize >= side
 
     # The others keep each image's proportions.
-    return Settings(size=(side, side), fit="stretch"), plain and kind == "convnext"
+    return Settings(size=(side, side), fit="stretch"), is_convnext
 
 
 def _as_size(size: int | Pair | _Size, *, square: bool) -> _Size:
@@ -561,8 +567,8 @@ def _find_imagenet_names(config: _Timm) -> tuple[str, ...] | None:
 # Metadata of the ONNX file
 
 _NAMES_KEY = re.compile(
-    r"((class|label)[_"
-    r" -]?)?(names|labels)|classes|categories|id2label|label2id|idx_to_class|class_to_idx|class_indices",
+    r"((class|label)[_ -]?)?(names|labels)|classes|categories"
+    r"|id2label|label2id|idx_to_class|class_to_idx|class_indices",
     re.IGNORECASE,
 )
 _NO_LITERAL = (ValueError, TypeError, SyntaxError, MemoryError, RecursionError)

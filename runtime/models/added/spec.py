@@ -168,10 +168,7 @@ def add_spec(target: str, options: ModelOptions, named: ModelOptions | None = No
     if network.model is None:
         # Fails early without torch.
         _import_torch("hub" if network.factory == HUB_FACTORY else "train")
-    if target in ZOO and not options.shape:
-        options = replace(options, shape=ZOO[target].input.shape, dtype=ZOO[target].input.dtype)
-    if options.settings.resize and not options.settings.fit:
-        options = replace(options, settings=replace(options.settings, fit="crop"))
+    options = _add_implied_options(target, options)
 
     spec = _make_plain_spec(network, options)
     text_model = _find_text_model(spec, network)
@@ -185,7 +182,7 @@ def add_spec(target: str, options: ModelOptions, named: ModelOptions | None = No
     if text_model is not None:
         spec = _add_tokenizer(spec, text_model)
 
-    spec, sources = _add_meaning(spec, network, data, options, sources, example)
+    spec, sources = _add_meaning(spec, network, data, options, of_inputs=sources, example=example)
     settings, origins = merge(sources)
     if spec.images is not None:
         channels = spec.input.shape[1]
@@ -210,6 +207,15 @@ def add_spec(target: str, options: ModelOptions, named: ModelOptions | None = No
     if options.variants:
         return spec
     return _add_variants(spec, network)
+
+
+def _add_implied_options(target: str, options: ModelOptions) -> ModelOptions:
+    """Default to the input of a zoo architecture, and to cropping if images are resized."""
+    if target in ZOO and not options.shape:
+        options = replace(options, shape=ZOO[target].input.shape, dtype=ZOO[target].input.dtype)
+    if options.settings.resize and not options.settings.fit:
+        options = replace(options, settings=replace(options.settings, fit="crop"))
+    return options
 
 
 def _check_all_used(spec: ModelSpec, options: ModelOptions) -> None:
@@ -259,6 +265,7 @@ def _check_all_used(spec: ModelSpec, options: ModelOptions) -> None:
 
 
 def _find_network(target: str, options: ModelOptions) -> _Network:
+    """Find the network that the target names: on the hub, in a file, in the zoo, or a factory."""
     path = Path(target)
     folder = find_config_folder(path)
     if target.startswith(hub.SCHEME):
@@ -274,29 +281,9 @@ def _find_network(target: str, options: ModelOptions) -> _Network:
                 folder=folder,
             )
         path = file
+
     if path.is_file():
-        if options.weights:
-            raise InvalidConfig("--weights is for a factory; an ONNX file contains its weights")
-        model = onnx_file.read_graph(path)
-        if options.settings.boxes or options.settings.prediction_type == BOXES:
-            onnx_file.fix_size_input(model)
-        outputs = [value.name for value in model.graph.output]
-        ends_with_tokens = EMBEDDING not in outputs and outputs[:1] in (
-            [hub.TOKENS],
-            ["token_embeddings"],
-        )
-        if ends_with_tokens and (pooling := _find_pooling(folder, options)):
-            append_pooling(model.graph, pooling)
-        metadata = {entry.key: entry.value for entry in model.metadata_props}
-        published = read_published_settings(folder, metadata)
-        labels = Source(GRAPH, Settings(classes=onnx_file.read_class_labels(model) or None))
-        return _Network(
-            [labels, *published],
-            model=model,
-            metadata=select_metadata(metadata),
-            source_hash=hash_source(path),
-            folder=folder,
-        )
+        return _read_onnx_network(path, folder, options)
     if target in ZOO:
         return _Network([], factory=ZOO[target].factory, arguments=ZOO[target].arguments)
     if not target.rpartition(":")[0]:
@@ -305,6 +292,34 @@ def _find_network(target: str, options: ModelOptions) -> _Network:
             f" package.module:factory, or one of {', '.join(ZOO)}"
         )
     return _Network([], factory=target)
+
+
+def _read_onnx_network(path: Path, folder: Path | None, options: ModelOptions) -> _Network:
+    """Read an ONNX file, with the settings that are published in it and in `folder`."""
+    if options.weights:
+        raise InvalidConfig("--weights is for a factory; an ONNX file contains its weights")
+
+    model = onnx_file.read_graph(path)
+    if options.settings.boxes or options.settings.prediction_type == BOXES:
+        onnx_file.fix_size_input(model)
+
+    outputs = [value.name for value in model.graph.output]
+    returns_tokens = outputs[:1] in ([hub.TOKENS], ["token_embeddings"])
+    if returns_tokens and EMBEDDING not in outputs:
+        pooling = _find_pooling(folder, options)
+        if pooling:
+            append_pooling(model.graph, pooling)
+
+    metadata = {entry.key: entry.value for entry in model.metadata_props}
+    published = read_published_settings(folder, metadata)
+    labels = Source(GRAPH, Settings(classes=onnx_file.read_class_labels(model) or None))
+    return _Network(
+        [labels, *published],
+        model=model,
+        metadata=select_metadata(metadata),
+        source_hash=hash_source(path),
+        folder=folder,
+    )
 
 
 def _find_pooling(folder: Path, options: ModelOptions) -> tuple[str, ...]:
@@ -561,6 +576,7 @@ def _add_meaning(
     network: _Network,
     data: _Data,
     options: ModelOptions,
+    *,
     of_inputs: list[Source],
     example: list[np.ndarray],
 ) -> tuple[ModelSpec, list[Source]]:
@@ -626,12 +642,8 @@ def _add_meaning(
             "exits must return classes; give --prediction-type class, or leave out --exits"
         )
 
-    return replace(
-        spec,
-        own_outputs=types[-1:] if spec.has_exits else types,
-        reading=reading,
-        warnings=warnings,
-    ), sources
+    own_outputs = types[-1:] if spec.has_exits else types
+    return replace(spec, own_outputs=own_outputs, reading=reading, warnings=warnings), sources
 
 
 def _try_network(

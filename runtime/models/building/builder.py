@@ -115,6 +115,7 @@ def write_model(
     classes: tuple[str, ...],
     splits: dict[str, Examples],
     directory: Path,
+    *,
     progress: Progress,
 ) -> None:
     """Write the model into an empty directory. It is incomplete until this function returns.
@@ -142,7 +143,7 @@ def write_model(
             if (found := _add_worthwhile_exit(spec, graph, variants)) is not None:
                 exits, splits = found
                 splits["test"] = splits["test"].select_rows(slice(SIZES["test"]))
-        _add_lossy(spec, original, variants, graph, exits, splits["train"], progress)
+        _add_lossy(spec, original, variants, graph, exits, train=splits["train"], progress=progress)
 
     for name, other in spec.other_models.items():
         try:
@@ -264,13 +265,7 @@ def _describe(
     """
     outputs = original.answer(splits["train"].inputs(0))
     scores = spec.reading.expand_scores(outputs[spec.reading.outputs[0]])
-    # Unless the specification has the kind, a network is a classifier if all its outputs are
-    # [1, C].
-    prediction_type = spec.prediction_type or (
-        CLASS
-        if scores.size > 1 and all(each.shape == (1, scores.size) for each in outputs)
-        else TENSORS
-    )
+    prediction_type = _infer_prediction_type(spec, outputs, scores.size)
     if spec.own_inputs and prediction_type in (CLASS, LABELS):
         classes = classes or spec.classes or tuple(map(str, range(scores.size)))
         _check_classes(spec, classes, scores.size, splits)
@@ -302,6 +297,18 @@ def _describe(
         is_unlabelled=spec.dataset is not None and not spec.has_labels,
         built_on=f"{platform.node()} ({platform.machine()})",
     )
+
+
+def _infer_prediction_type(spec: ModelSpec, outputs: Tensors, num_scores: int) -> str:
+    """The kind of the prediction.
+
+    Unless the specification gives it, a network is a classifier if all its outputs are [1, C].
+    """
+    if spec.prediction_type:
+        return spec.prediction_type
+    if num_scores > 1 and all(each.shape == (1, num_scores) for each in outputs):
+        return CLASS
+    return TENSORS
 
 
 def _check_classes(
@@ -372,6 +379,7 @@ def _add_lossy(
     variants: CheckedVariants,
     graph: StagedGraph,
     exits: FittedExits | None,
+    *,
     train: Examples,
     progress: Progress,
 ) -> None:

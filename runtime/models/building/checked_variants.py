@@ -152,7 +152,7 @@ class CheckedVariants:
         model, preprocessing = adapt_other_model(other, manifest, examples)
         full = manifest.variants[EXACT]
         written = write_whole(
-            model, self.inputs, full.outputs[-1], self.directory, name, manifest.exit_ends
+            model, self.inputs, full.outputs[-1], self.directory, name, exit_ends=manifest.exit_ends
         )
         self._add_adapted(
             name,

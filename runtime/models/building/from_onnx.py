@@ -26,4 +26,4 @@ def build(spec: ModelSpec, file: Path, directory: Path, progress: Progress) -> N
         wrap_onnx_model(model),
         make_converter(spec),
     )
-    write_model(spec, original, classes, splits, directory, progress)
+    write_model(spec, original, classes, splits, directory, progress=progress)

@@ -126,7 +126,7 @@ def build(spec: ModelSpec, directory: Path, progress: Progress) -> None:
             classes,
             splits,
             directory,
-            scale_progress(progress, training_share, 1.0),
+            progress=scale_progress(progress, training_share, 1.0),
         )
 
 

@@ -169,9 +169,14 @@ def _measure_reference_times(
     inputs = {variant: engine.run_to_cuts(variant, given) for variant in manifest.variants}
     rounds = list[list[float]]()
     start_s = time.perf_counter()
-    while len(rounds) < MIN_ROUNDS or (
-        len(rounds) < NUM_ROUNDS and time.perf_counter() - start_s < MAX_S * len(inputs)
-    ):
+
+    def needs_round() -> bool:
+        if len(rounds) < MIN_ROUNDS:
+            return True
+        has_time = time.perf_counter() - start_s < MAX_S * len(inputs)
+        return len(rounds) < NUM_ROUNDS and has_time
+
+    while needs_round():
         rounds.append(
             [
                 _time_fastest_s(partial(engine.run, *segment, inputs[segment[0]][segment[1]]))

@@ -106,8 +106,8 @@ def write_whole(
     outputs: Specs,
     directory: Path,
     name: str,
-    exit_ends: tuple[int, ...] = (1,),
     *,
+    exit_ends: tuple[int, ...] = (1,),
     may_batch: bool = False,
 ) -> WrittenVariant:
     """Write an uncut model as the first stage.

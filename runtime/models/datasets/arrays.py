@@ -108,11 +108,8 @@ def split_by_example(
     arrays = order_inputs(found.inputs, [own.name for own in types], source)
     # The network's only input is a row of numbers of any length, and the file has one such row
     # without labels.
-    if (
-        [(own.shape, own.dtype == TEXT) for own in types] == [((None,), False)]
-        and arrays[0].ndim == 1
-        and found.labels is None
-    ):
+    takes_one_row = len(types) == 1 and types[0].shape == (None,) and types[0].dtype != TEXT
+    if takes_one_row and arrays[0].ndim == 1 and found.labels is None:
         arrays = [arrays[0][None]]  # one series of numbers, and not many of length 1
 
     columns = [
@@ -121,9 +118,9 @@ def split_by_example(
     ]
 
     # A column with a single tensor holds for all examples, and is repeated below.
-    counts = {len(column) for column in columns if len(column) != 1} | (
-        {len(found.labels)} if found.labels is not None else set()
-    )
+    counts = {len(column) for column in columns if len(column) != 1}
+    if found.labels is not None:
+        counts.add(len(found.labels))
     if len(counts) > 1 or 0 in counts:
         every = found.inputs | ({LABELS: found.labels} if found.labels is not None else {})
         raise InvalidDataset(

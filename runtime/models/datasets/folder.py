@@ -1,7 +1,9 @@
 """Reader for folders of images with a subfolder for each class.
 
     flowers/rose/1.png  flowers/tulip/7.jpg ...            without splits
-    flowers/train/rose/1.png ... flowers/test/rose/9.png   with splits; `validation` and `test` are optional; see `PART_NAMES`
+    flowers/train/rose/1.png ... flowers/test/rose/9.png   with splits
+
+The splits `validation` and `test` are optional. See `PART_NAMES`.
 
 Classes may be nested. Each folder that contains images is one, named by its path, such as
 `garden/rose`. The splits may also lie in a subfolder, as in the repositories of some data sets. All

@@ -4,11 +4,12 @@ They are its whole data set, a sample of a user's images, sounds or arrays, or r
 
 Builds call `examples_of`, which divides the examples into the parts "train", "validation" and
 "test". The first case that applies counts:
-    no data set                                 the inputs in the user's example file, or else random ones
-    a training without preprocessing            the whole data set
-    a file of arrays                            a random sample of its rows
-    a built-in data set with its labels         the first examples of each part
-    a folder of images or sounds              a random sample of its files
+
+    no data set                           the inputs in the user's example file, or else random ones
+    a training without preprocessing      the whole data set
+    a file of arrays                      a random sample of its rows
+    a built-in data set with its labels   the first examples of each part
+    a folder of images or sounds          a random sample of its files
 """
 
 from __future__ import annotations
@@ -78,14 +79,18 @@ MAX_RANDOM_BYTES = 16 << 20
 def examples_of(
     spec: ModelSpec, most: dict[str, int] | None = None
 ) -> tuple[tuple[str, ...], dict[str, Examples]]:
-    """Classes, and the examples of "train", "validation" and "test", prepared as specified.
+    """The classes, and the examples of "train", "validation" and "test", prepared as specified.
 
     Without labels, the labels are -1.
 
-    `most`: the largest number of examples of each part, in place of SIZES. A training gets all
-    examples, unless they are files.
-    Raises InvalidDataset if the data cannot be read, have changed since the specification was made,
-    or have other classes.
+    Args:
+        spec: The model's specification.
+        most: The largest number of examples of each part, in place of SIZES. A training gets all
+            examples, unless they are files.
+
+    Raises:
+        InvalidDataset: The data cannot be read, have changed since the specification was made, or
+            have other classes.
     """
     if spec.dataset is None:
         return (), _make_examples(spec)
@@ -94,6 +99,7 @@ def examples_of(
             f"{spec.dataset} has changed since {spec.name!r} was built; run `drlctl models build`"
             " again"
         )
+
     if spec.is_trained_here and spec.images is None:
         dataset = load_dataset(spec.dataset, spec.fit.seed)
         return dataset.classes, dataset.splits
@@ -102,43 +108,66 @@ def examples_of(
 
     is_sound = spec.sampling_rate_hz > 0
     if spec.labels == "data" and not is_sound and spec.dataset in BUILT_IN:
-        dataset = load_dataset(spec.dataset)
-        sizes = (most or SIZES) | ({"train": None} if spec.is_trained_here else {})
-        return dataset.classes, {
-            part: _take_first(dataset.splits[part], size, spec) for part, size in sizes.items()
-        }
-    if spec.labels == "data":
-        classes, parts = folder.list_images(
-            Path(spec.dataset), find_sounds if is_sound else find_images
-        )
-        if spec.classes:
-            outputs = map_folders_to_outputs(classes, spec.classes)
-            parts = {
-                part: [(file, outputs[label]) for file, label in images]
-                for part, images in parts.items()
-            }
-    else:
-        if is_sound:
-            files = find_sounds(Path(spec.dataset), "**/*")
-        else:
-            files = find_all_images(Path(spec.dataset))
-        classes = ()
-        parts = {"test": [(file, NO_LABEL) for file in files]}
+        return _take_built_in(spec, spec.dataset, most or SIZES)
+    return _sample_files(spec, Path(spec.dataset), most)
 
-    # For a training without `most`, the limits add up to more than all files, so they only set the
-    # proportions of the parts.
-    total = sum(map(len, parts.values()))
-    limits = most or {
-        part: SHARES[part] * total if spec.is_trained_here else size for part, size in SIZES.items()
+
+def _take_built_in(
+    spec: ModelSpec, name: str, most: dict[str, int]
+) -> tuple[tuple[str, ...], dict[str, Examples]]:
+    """The classes of a built-in data set, and the first examples of each part."""
+    dataset = load_dataset(name)
+    sizes: dict[str, int | None] = dict(most)
+    if spec.is_trained_here:
+        sizes["train"] = None  # all examples
+    return dataset.classes, {
+        part: _take_first(dataset.splits[part], size, spec) for part, size in sizes.items()
     }
+
+
+def _list_labelled_files(spec: ModelSpec, path: Path) -> tuple[tuple[str, ...], dict[str, Images]]:
+    """The classes of a folder of images or sounds, and the files of each part with their labels.
+
+    Without labels there are no classes, and all files are in the part "test".
+    """
+    is_sound = spec.sampling_rate_hz > 0
+    if spec.labels != "data":
+        files = find_sounds(path, "**/*") if is_sound else find_all_images(path)
+        return (), {"test": [(file, NO_LABEL) for file in files]}
+
+    classes, parts = folder.list_images(path, find_sounds if is_sound else find_images)
+    if spec.classes:
+        outputs = map_folders_to_outputs(classes, spec.classes)
+        parts = {
+            part: [(file, outputs[label]) for file, label in images]
+            for part, images in parts.items()
+        }
+    return classes, parts
+
+
+def _sample_files(
+    spec: ModelSpec, path: Path, most: dict[str, int] | None
+) -> tuple[tuple[str, ...], dict[str, Examples]]:
+    """The classes, and a random sample of a folder's images or sounds for each part."""
+    classes, parts = _list_labelled_files(spec, path)
+
+    if most:
+        limits = most
+    elif spec.is_trained_here:
+        # These add up to more than all files, so they only set the proportions of the parts.
+        total = sum(map(len, parts.values()))
+        limits = {part: SHARES[part] * total for part in SIZES}
+    else:
+        limits = SIZES
+
     chosen = _choose(parts, limits, np.random.default_rng(spec.fit.seed))
-    chosen = {
-        part: images if part == "train" else images[:MAX_HELD] for part, images in chosen.items()
-    }
-    return spec.classes or classes, {
-        part: _read(images, spec, as_files=part != "train" or not spec.is_trained_here)
-        for part, images in chosen.items()
-    }
+    examples = {}
+    for part, files in chosen.items():
+        if part == "train":
+            examples[part] = _read(files, spec, as_files=not spec.is_trained_here)
+        else:
+            examples[part] = _read(files[:MAX_HELD], spec, as_files=True)
+    return spec.classes or classes, examples
 
 
 def _make_examples(spec: ModelSpec) -> dict[str, Examples]:

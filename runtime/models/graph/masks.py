@@ -35,7 +35,8 @@ RANDOM = frozenset(
 )
 """Operators with random results. Source: ONNX operators, opset 18."""
 _BOOLEAN = frozenset({
-    "And", "Equal", "Greater", "GreaterOrEqual", "IsInf", "IsNaN", "Less", "LessOrEqual", "Not", "Or", "Xor",
+    "And", "Equal", "Greater", "GreaterOrEqual", "IsInf", "IsNaN", "Less", "LessOrEqual", "Not",
+    "Or", "Xor",
 })  # fmt: skip
 """Operators with a boolean result. Source: ONNX operators, opset 18."""
 _WEIGHTED = frozenset({"Conv", "ConvTranspose", "Einsum", "GRU", "Gemm", "LSTM", "MatMul", "RNN"})
@@ -46,8 +47,9 @@ LARGEST_SENT = 65504.0
 A constant with a larger magnitude, or with NaN, counts as a masking constant.
 """
 _KEEPS_LARGE = frozenset((
-    "Add", "Cast", "Concat", "Expand", "Gather", "Identity", "Mul", "Neg", "Reshape", "ScatterElements", "ScatterND",
-    "Slice", "Squeeze", "Sub", "Tile", "Transpose", "Unsqueeze", "Where",
+    "Add", "Cast", "Concat", "Expand", "Gather", "Identity", "Mul", "Neg", "Reshape",
+    "ScatterElements", "ScatterND", "Slice", "Squeeze", "Sub", "Tile", "Transpose", "Unsqueeze",
+    "Where",
 ))  # fmt: skip
 """Operators whose results can have the infinite values of their inputs."""
 

@@ -458,12 +458,9 @@ def _make_activations_unsigned(graph: onnx.GraphProto) -> None:
     weights = collect_weights(graph)
     quantisers = {node.output[0]: node for node in graph.node if node.op_type == "QuantizeLinear"}
     for node in graph.node:
-        if (
-            node.op_type != "DequantizeLinear"
-            or node.input[0] not in quantisers
-            or uses[node.input[0]] > 1
-            or uses[node.output[0]] > 1
-        ):
+        if node.op_type != "DequantizeLinear" or node.input[0] not in quantisers:
+            continue
+        if uses[node.input[0]] > 1 or uses[node.output[0]] > 1:
             continue
 
         pair = (quantisers[node.input[0]], node)
@@ -471,11 +468,8 @@ def _make_activations_unsigned(graph: onnx.GraphProto) -> None:
         # type is that of the integers.
         zeros = [weights[name] for each in pair for name in each.input[2:] if name in weights]
         declares_type = "output_dtype" in read_attributes(pair[0])
-        if (
-            declares_type
-            or [(zero.data_type, math.prod(zero.dims)) for zero in zeros]
-            != [(TensorProto.INT8, 1)] * 2
-        ):
+        kinds = [(zero.data_type, math.prod(zero.dims)) for zero in zeros]
+        if declares_type or kinds != [(TensorProto.INT8, 1)] * 2:
             continue
 
         for each, zero in zip(pair, zeros, strict=True):

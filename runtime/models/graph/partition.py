@@ -36,9 +36,9 @@ def find_stages(
     candidates = find_cuts(model.graph)
     if examples:
         candidates = keep_finite_cuts(model, candidates, examples)
-    return candidates, find_cuts_after(model.graph, candidates, after) if after else choose_cuts(
-        candidates, max_stages
-    )
+    if after:
+        return candidates, find_cuts_after(model.graph, candidates, after)
+    return candidates, choose_cuts(candidates, max_stages)
 
 
 def stage_at(

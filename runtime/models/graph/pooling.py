@@ -49,7 +49,8 @@ def _make_head(pooling: Sequence[str], inputs: Sequence[str]) -> tuple[onnx.Mode
         index = inputs.index(MASK)
         counted = "counted = Cast<to=1>(given)"
 
-    text = f"""<ir_version: 8, opset_import: ["": 13]> pooling (float[?,?,?] tokens, int64[?,?] given) => (float[?,?] embedding) {{
+    text = f"""<ir_version: 8, opset_import: ["": 13]>
+    pooling (float[?,?,?] tokens, int64[?,?] given) => (float[?,?] embedding) {{
         vectors = Cast<to=1>(tokens)
         {counted}
         shape = Constant<value=int64[3] {{0, 1, -1}}>()

@@ -170,7 +170,8 @@ FORMS: dict[str, Callable[..., nn.Module]] = {
 
 
 def _fine_tune(network: nn.Module, trained: TrainedNetwork, progress: Progress | None) -> None:
-    network.requires_grad_(True)  # frozen layers too, because their inputs or widths have changed
+    # Frozen layers are trained too, because their inputs or widths have changed.
+    network.requires_grad_(requires_grad=True)
     _teach(network, trained, _make_tuning_spec(trained.fit), progress)
 
 

@@ -3,8 +3,11 @@
 The network is traced to a graph of operators. A tensor is live after an operator if it is computed
 and still needed. A classifier can branch off where exactly one tensor is live:
 
-    x -> conv a -> relu b -> conv c -> add d -> conv e -> fc f       live after a: {a}, b: {b}, c: {b, c}, d: {d}, e: {e}
-                       \\_______________/                              places: b, d
+    x -> conv a -> relu b -> conv c -> add d -> conv e -> fc f
+                       \\_______________/
+
+    live after a: {a}, b: {b}, c: {b, c}, d: {d}, e: {e}
+    places: b, d
 
 Of several places without weights between them, only the last one counts, so that the activation is
 included (b and not a). At least two layers with weights must follow, else the exit would be as deep
@@ -136,17 +139,13 @@ def _list_places(graph: fx.Graph, run: _Run) -> list[ExitPlace]:
         # This node's tensor joins the live ones, if it has one. Those without a later reader leave.
         live = {other for other in live | ({node} & run.tensors.keys()) if last_use[other] > index}
         num_later_layers = sum(run.flops[other] > 0 for other in nodes[index + 1 :])
-        if (
-            live == {node}
-            and done > 0
-            and num_later_layers > 1
-            and run.tensors[node].dim() >= 2
-            and run.tensors[node].is_floating_point()
-        ):
+        if live != {node} or done <= 0 or num_later_layers < 2:
+            continue
+
+        tensor = run.tensors[node]
+        if tensor.dim() >= 2 and tensor.is_floating_point():
             alone.append(
-                ExitPlace(
-                    node=node, compute_fraction=done / total, shape=tuple(run.tensors[node].shape)
-                )
+                ExitPlace(node=node, compute_fraction=done / total, shape=tuple(tensor.shape))
             )
 
     # Of the places with the same FLOPs before them, take the last one with feature maps, or else

@@ -2,7 +2,8 @@
 
 The input image is hard to reconstruct from the features behind that layer.
 
-    first layers -- narrow (few channels, low resolution) -|- wide again -- first early exit and other layers
+    first layers -- narrow -|- wide again -- first early exit and other layers
+                    (few channels, low resolution)
 
 The cut is at the narrowest place, so that a device sends little. `drlctl profile --privacy`
 measures what an attacker can rebuild.
@@ -72,7 +73,7 @@ def add_narrow_layer(network: nn.Module) -> nn.Module:
     maps.replace_all_uses_with(narrow, delete_user_cb=lambda user: user is not narrow)
     for node in list(narrowed.graph.nodes)[list(narrowed.graph.nodes).index(narrow) :]:
         if node.op == "call_module":
-            narrowed.get_submodule(str(node.target)).requires_grad_(True)
+            narrowed.get_submodule(str(node.target)).requires_grad_(requires_grad=True)
 
     narrowed.recompile()
     return narrowed

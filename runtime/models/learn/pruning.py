@@ -8,8 +8,8 @@ skip connection. Source: Fang, Ma, Song, Mi, Wang, "DepGraph: Towards Any Struct
                  Source: Liu et al., "Learning Efficient Convolutional Networks through Network
                  Slimming", ICCV 2017, section 3
     l1           without batch normalisation: in each layer the same share of channels, those whose
-                 filters have the smallest norm Source: Li et al., "Pruning Filters for Efficient
-                 ConvNets", ICLR 2017, section 3.1
+                 filters have the smallest norm
+                 Source: Li et al., "Pruning Filters for Efficient ConvNets", ICLR 2017, section 3.1
 """
 
 from __future__ import annotations
@@ -91,11 +91,18 @@ def remove_channels(
     Raises InvalidConfig for a network that torch-pruning cannot analyse, such as one that reshapes
     to constant sizes.
     """
-    smaller = copy.deepcopy(network).eval().requires_grad_(True)
+    smaller = copy.deepcopy(network).eval().requires_grad_(requires_grad=True)
     logits = smaller(example)
     try:
         with torch.enable_grad():
-            _make_pruner(smaller, example, ratio, importance, round_to, logits[-1].shape[1]).step()
+            _make_pruner(
+                smaller,
+                example,
+                ratio,
+                importance,
+                round_to=round_to,
+                num_classes=logits[-1].shape[1],
+            ).step()
         shapes = [branch.shape for branch in smaller(example)]
     except (
         ArithmeticError,
@@ -125,16 +132,19 @@ def _make_pruner(
     example: torch.Tensor,
     ratio: float,
     importance: Importance,
+    *,
     round_to: int,
     num_classes: int,
 ) -> torch_pruning.pruner.BasePruner:
     is_global = importance == "batch_norm"
+    if is_global:
+        criterion = torch_pruning.importance.BNScaleImportance()
+    else:
+        criterion = torch_pruning.importance.MagnitudeImportance(p=1)
     return torch_pruning.pruner.BasePruner(
         network,
         example,
-        importance=torch_pruning.importance.BNScaleImportance()
-        if is_global
-        else torch_pruning.importance.MagnitudeImportance(p=1),
+        importance=criterion,
         global_pruning=is_global,
         pruning_ratio=ratio,
         max_pruning_ratio=MAX_LAYER_RATIO,

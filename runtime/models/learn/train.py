@@ -1,7 +1,7 @@
 """Training of networks with several exits, from scratch, by distillation, or as fine-tuning.
 
-    loss = sum over exits e of  w_e [(1 - a) CE(z_e, y) + a T^2 KL(softmax(t / T) || softmax(z_e /
-                                T))]
+    loss = sum over exits e of w_e L_e
+    L_e  = (1 - a) CE(z_e, y) + a T^2 KL(softmax(t / T) || softmax(z_e / T))
 
 z_e are the exit's logits, y is the label, t are the teacher's last logits, T is the temperature,
 and a the teacher's share (0 without one).
@@ -119,7 +119,13 @@ def train_network(
     for step, (index, (batch, features)) in enumerate(_prefetch(prepare, jobs), start=1):
         optimiser.zero_grad()
         loss = compute_loss(
-            network, batch, labels[index], exit_weights, teacher, spec.label_smoothing, features
+            network,
+            batch,
+            labels[index],
+            exit_weights,
+            teacher=teacher,
+            label_smoothing=spec.label_smoothing,
+            features=features,
         )
         torch.autograd.backward(loss)
         optimiser.step()
@@ -134,6 +140,7 @@ def compute_loss(
     batch: torch.Tensor,
     labels: torch.Tensor,
     exit_weights: Sequence[float] = (),
+    *,
     teacher: nn.Module | None = None,
     label_smoothing: float = 0.0,
     features: Sequence[torch.Tensor] = (),

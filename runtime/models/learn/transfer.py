@@ -95,13 +95,13 @@ def freeze_old_layers(network: nn.Module) -> Iterator[None]:
         if parameter.requires_grad and not getattr(parameter, "is_new", False)
     ]
     for parameter in old:
-        parameter.requires_grad_(False)
+        parameter.requires_grad = False
 
     try:
         yield
     finally:
         for parameter in old:
-            parameter.requires_grad_(True)
+            parameter.requires_grad = True
 
 
 def group_parameters(

@@ -32,13 +32,23 @@ class Group(NamedTuple):
 
 
 EFFICIENTNET = (
-    Group(1, 3, 1, 16, 1), Group(6, 3, 2, 24, 2), Group(6, 5, 2, 40, 2), Group(6, 3, 2, 80, 3), Group(6, 5, 1, 112, 3),
-    Group(6, 5, 2, 192, 4), Group(6, 3, 1, 320, 1),
-)  # fmt: skip
+    Group(1, 3, 1, 16, 1),
+    Group(6, 3, 2, 24, 2),
+    Group(6, 5, 2, 40, 2),
+    Group(6, 3, 2, 80, 3),
+    Group(6, 5, 1, 112, 3),
+    Group(6, 5, 2, 192, 4),
+    Group(6, 3, 1, 320, 1),
+)
 MOBILENET = (
-    Group(1, 3, 1, 16, 1), Group(6, 3, 2, 24, 2), Group(6, 3, 2, 32, 3), Group(6, 3, 2, 64, 4), Group(6, 3, 1, 96, 3),
-    Group(6, 3, 2, 160, 3), Group(6, 3, 1, 320, 1),
-)  # fmt: skip
+    Group(1, 3, 1, 16, 1),
+    Group(6, 3, 2, 24, 2),
+    Group(6, 3, 2, 32, 3),
+    Group(6, 3, 2, 64, 4),
+    Group(6, 3, 1, 96, 3),
+    Group(6, 3, 2, 160, 3),
+    Group(6, 3, 1, 320, 1),
+)
 STEM, HEAD = 32, 1280
 """Channels of the first and of the last convolution."""
 

@@ -60,6 +60,7 @@ def measure_privacy(
     own: np.ndarray,
     unseen: np.ndarray,
     spec: AttackSpec,
+    *,
     progress: Progress = ignore_progress,
 ) -> tuple[CutPrivacy, ...]:
     """Train and evaluate an attacker for every cut 0..S of a variant.

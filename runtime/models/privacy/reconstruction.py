@@ -38,7 +38,8 @@ from drlctl.runtime.models.learn.train import use_seed
 # ----------------------------------------------------------------
 # The linear attack: ridge regression from the tensors to the image.
 #
-#     guess(z) = mean image + k(z)^T (K + r I)^-1 (X - mean image)        K = Z Z^T, k(z) = Z z, rows of Z the centred features
+#     guess(z) = mean image + k(z)^T (K + r I)^-1 (X - mean image)
+#     K = Z Z^T,  k(z) = Z z,  where the rows of Z are the centred features
 #
 # The dual form needs only a matrix [N, N] for any number of features.
 # Source: Saunders, Gammerman, Vovk, "Ridge regression learning algorithm in dual variables", ICML
@@ -72,7 +73,8 @@ class LinearInverse:
 # The local linear attack: ridge regression from the feature maps around a place to the pixels
 # there, with equal weights at all places.
 #
-#     pixels of a cell = W^T (features of the cell and its 8 neighbours, 1)        W = (A + r tr(A) / F I)^-1 B,  A = X^T X, B = X^T Y
+#     pixels of a cell = W^T (features of the cell and its 8 neighbours, 1)
+#     W = (A + r tr(A) / F I)^-1 B,  A = X^T X, B = X^T Y
 
 
 class LocalInverse:

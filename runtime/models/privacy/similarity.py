@@ -60,7 +60,8 @@ def ssim(originals: np.ndarray, guesses: np.ndarray) -> float:
     var_y = _blur(y * y) - mean_y**2
     covariance = _blur(x * y) - mean_x * mean_y
     alike = (2 * mean_x * mean_y + K1**2) * (2 * covariance + K2**2)
-    return float(np.mean(alike / ((mean_x**2 + mean_y**2 + K1**2) * (var_x + var_y + K2**2))))
+    norm = (mean_x**2 + mean_y**2 + K1**2) * (var_x + var_y + K2**2)
+    return float(np.mean(alike / norm))
 
 
 def _blur(images: np.ndarray) -> np.ndarray:

@@ -13,7 +13,7 @@ from __future__ import annotations
 
 import math
 from collections import Counter, defaultdict
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 
 import msgspec
 import numpy as np
@@ -99,7 +99,7 @@ def quantise_products(model: onnx.ModelProto, examples: Sequence[Inputs]) -> int
             bias = weights[user.bias] if user.bias else np.zeros(matrix.shape[1], np.float32)
             means = channels[source].mean / factors
             added[user.nodes[0]] += _quantise_product(
-                graph, user, matrix * factors[:, None], bias, means, scale
+                graph, user, matrix * factors[:, None], bias, means=means, scale=scale
             )
 
     removed = {index for product in products for index in product.nodes}
@@ -125,40 +125,27 @@ def find_products(graph: onnx.GraphProto) -> list[Product]:
     outputs = {value.name for value in graph.output}
     found = []
     for index, node in enumerate(graph.node):
-        if (
-            node.op_type not in {"MatMul", "Gemm"}
-            or index in heads
-            or node.input[0] in weights
-            or len(weights.get(node.input[1], ())) != 2
-        ):
+        if index in heads or not _multiplies_by_weights(node, weights):
             continue
 
         settings = read_attributes(node)
         is_transposed = bool(settings.get("transB"))
         shape = weights[node.input[1]]
-        width = shape[0 if is_transposed else 1]
+        width = _count_columns(shape, is_transposed=is_transposed)
         nodes: tuple[int, ...] = (index,)
         bias = "".join(node.input[2:])  # the optional third input of a Gemm
         result = node.output[0]
 
         # An Add of a constant counts as the bias, if nothing else reads the product.
         if not bias and len(readers[result]) == 1 and result not in outputs:
-            after = graph.node[readers[result][0]]
-            others = [name for name in after.input if name != result]
-            if after.op_type == "Add" and others and weights.get(others[0]) == (width,):
-                nodes = (index, readers[result][0])
-                bias = others[0]
-                result = after.output[0]
+            reader = readers[result][0]
+            bias = _find_added_bias(graph.node[reader], result, weights, width)
+            if bias:
+                nodes = (index, reader)
+                result = graph.node[reader].output[0]
 
-        plain = (
-            not settings.get("transA")
-            and settings.get("alpha", 1.0) == settings.get("beta", 1.0) == 1.0
-        )
-        if (
-            plain
-            and math.prod(shape) >= MIN_WEIGHTS
-            and (not bias or weights.get(bias) == (width,))
-        ):
+        has_usable_bias = not bias or weights.get(bias) == (width,)
+        if _is_plain(settings) and math.prod(shape) >= MIN_WEIGHTS and has_usable_bias:
             found.append(
                 Product(
                     source=node.input[0],
@@ -170,6 +157,34 @@ def find_products(graph: onnx.GraphProto) -> list[Product]:
                 )
             )
     return found
+
+
+def _multiplies_by_weights(node: onnx.NodeProto, weights: dict[str, tuple[int, ...]]) -> bool:
+    """Whether a node multiplies a computed tensor by a matrix of weights."""
+    if node.op_type not in {"MatMul", "Gemm"}:
+        return False
+    return node.input[0] not in weights and len(weights.get(node.input[1], ())) == 2
+
+
+def _count_columns(shape: tuple[int, ...], *, is_transposed: bool) -> int:
+    """The number of outputs of a product with weights of this shape."""
+    return shape[0] if is_transposed else shape[1]
+
+
+def _find_added_bias(
+    node: onnx.NodeProto, product: str, weights: dict[str, tuple[int, ...]], width: int
+) -> str:
+    """The name of the weights [width] that a node adds to the tensor `product`, or else ""."""
+    others = [name for name in node.input if name != product]
+    if node.op_type == "Add" and others and weights.get(others[0]) == (width,):
+        return others[0]
+    return ""
+
+
+def _is_plain(settings: Mapping[str, object]) -> bool:
+    """Whether a product with these attributes neither transposes its input nor scales its terms."""
+    is_unscaled = settings.get("alpha", 1.0) == settings.get("beta", 1.0) == 1.0
+    return is_unscaled and not settings.get("transA")
 
 
 def find_last_layers(graph: onnx.GraphProto) -> set[int]:
@@ -310,6 +325,7 @@ def _quantise_product(
     product: Product,
     matrix: np.ndarray,
     bias: np.ndarray,
+    *,
     means: np.ndarray,
     scale: float,
 ) -> list[onnx.NodeProto]:

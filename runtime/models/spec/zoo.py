@@ -253,7 +253,13 @@ class ModelSpec(msgspec.Struct, frozen=True, kw_only=True):
             )
 
         forms = [parse_variant(variant).form for variant in self.variants]
-        if not forms or len(set(self.variants)) != len(forms):
+        self._check_variants()
+        self._check_training(forms)
+        self._check_flops_shares()
+
+    def _check_variants(self) -> None:
+        """Raise InvalidConfig unless the variants are distinct, and each has what it needs."""
+        if not self.variants or len(set(self.variants)) != len(self.variants):
             names = ", ".join(self.variants) or "none"
             raise InvalidConfig(
                 f"{self.name}: variants must have at least one name and none twice, got {names}"
@@ -271,7 +277,11 @@ class ModelSpec(msgspec.Struct, frozen=True, kw_only=True):
                 "--variant needs the variant fp32, and examples to compare them on; give"
                 " --unlabelled or --data"
             )
-        if set(forms) != {DENSE} and (not self.dataset or self.graph or self.labels == "network"):
+
+    def _check_training(self, forms: list[str]) -> None:
+        """Raise InvalidConfig if the network, or a variant of these forms, cannot be trained."""
+        is_untrainable = not self.dataset or self.graph or self.labels == "network"
+        if set(forms) != {DENSE} and is_untrainable:
             raise InvalidConfig(
                 f"{self.name}: variants that are trained need a factory and labelled data, got"
                 f" {', '.join(self.variants)}; without them there are {', '.join(GRAPH_NAMES)}"
@@ -296,6 +306,7 @@ class ModelSpec(msgspec.Struct, frozen=True, kw_only=True):
                 f"{self.name}: only a network with one output, or with --exits, can be trained here"
             )
 
+    def _check_flops_shares(self) -> None:
         for form, share in self.flops_shares.items():
             if form not in SHARED_FORMS or not 0 < share < 1:
                 raise InvalidConfig(

@@ -197,7 +197,9 @@ class Auditor(Extension, RequestHook[DeviceRequest]):
         decisions = [
             one for one in original.policy.decisions if hosted.classify(one) == LossLevel.EXACT
         ]
-        times_s = {one: self._expect_s(original, one, is_urgent, at_s) for one in decisions}
+        times_s = {
+            one: self._expect_s(original, one, at_s, is_urgent=is_urgent) for one in decisions
+        }
         if (
             min(times_s.values(), default=math.inf) > DEADLINE_S
             or hosted not in self._node.models.held.values()
@@ -237,7 +239,7 @@ class Auditor(Extension, RequestHook[DeviceRequest]):
         self._device.own_requests.append(self._running)
 
     def _expect_s(
-        self, original: DeviceRequest, decision: Decision, is_urgent: bool, at_s: float
+        self, original: DeviceRequest, decision: Decision, at_s: float, *, is_urgent: bool
     ) -> float:
         """The duration of an audit with this decision; infinite if it may not use the servers."""
         attempt = Attempt(original, original.hosted.plan(decision))

@@ -87,18 +87,14 @@ class RequestCache(Extension, RequestHook[Request]):
     def on_end(self, request: Request, computed: Attempt | None, at_s: float) -> None:
         """Store a response that was computed here or upstream.
 
-        One from a cache is not stored again, so that errors do not spread.
-
-        Responses of a wrong exit, of a wrong size, or with values that are not finite are not
-        stored either.
+        One from a cache is not stored again, so that errors do not spread. Neither is a response of
+        a wrong exit, of a wrong size, or with values that are not finite.
         """
         fingerprint = request.inspected.fingerprint if request.inspected is not None else None
-        if (
-            fingerprint is None
-            or computed is None
-            or not isinstance(response := computed.end, Response)
-            or response.reused != "no"
-        ):
+        if fingerprint is None or computed is None:
+            return
+        response = computed.end
+        if not isinstance(response, Response) or response.reused != "no":
             return
 
         question = _make_question(request, computed.plan.decision)

@@ -126,8 +126,9 @@ class Releases(Extension):
 
     @property
     def candidate(self) -> HeldRelease | None:
-        """The rollout's candidate, if it is ready and the node uses the release with which it is
-        compared.
+        """The rollout's candidate, if it is ready.
+
+        It is None unless the node uses the release with which the candidate is compared.
         """
         ref = self.rollout.candidate
         if ref is not None and self.present.ref == self.rollout.present:
@@ -196,35 +197,17 @@ class Releases(Extension):
 
         out: list[Instruction] = []
         if rollout.limits and (rollout.limits != self.rollout.limits or not was_connected):
-            limits = decode_limits(rollout.limits, self._node.limits)
-            if limits.allowance != self._node.limits.allowance:
-                for hosted in self._node.models.held.values():
-                    hosted.allowance = replace(
-                        limits.allowance, withdrawn=hosted.allowance.withdrawn
-                    )
-            self._node.limits = limits
+            self._apply_limits(decode_limits(rollout.limits, self._node.limits))
             out.append(KeepLimits(rollout.limits))
 
         # Only a device in a canary has a `turn`. If that canary is over, clients may still name the
         # versions of its candidate.
-        if (
-            self.rollout.turn is not None
-            and (tried := self.candidate) is not None
-            and tried.ref != rollout.candidate
-        ):
+        tried = self.candidate if self.rollout.turn is not None else None
+        if tried is not None and tried.ref != rollout.candidate:
             self._retire(tried, at_s)
 
         self.rollout = rollout
-        # A release that the rollout still names keeps its state, and one that the node holds is
-        # ready at once.
-        known = {
-            release.ref: _Wanted(release) for release in self.held if not release.error
-        } | self._wanted
-        self._wanted = {
-            ref: known.get(ref) or _Wanted()
-            for ref in (rollout.present, rollout.candidate)
-            if ref is not None
-        }
+        self._wanted = self._find_wanted(rollout)
         if not was_connected:  # a new connection ends the pauses between attempts
             for wanted in self._wanted.values():
                 wanted.load_at_s = at_s
@@ -233,6 +216,27 @@ class Releases(Extension):
             self._is_cancelled = True
             out.append(CancelLoad())
         return out + self.advance(at_s)
+
+    def _apply_limits(self, limits: RequestLimits) -> None:
+        """Give new limits to the node and its models, whose withdrawn choices stay withdrawn."""
+        if limits.allowance != self._node.limits.allowance:
+            for hosted in self._node.models.held.values():
+                hosted.allowance = replace(limits.allowance, withdrawn=hosted.allowance.withdrawn)
+        self._node.limits = limits
+
+    def _find_wanted(self, rollout: Rollout) -> dict[ReleaseRef, _Wanted]:
+        """The state of each release that a rollout names.
+
+        A release that was already wanted keeps its state, and one that the node holds is ready at
+        once.
+        """
+        ready = {release.ref: _Wanted(release) for release in self.held if not release.error}
+        known = ready | self._wanted
+        return {
+            ref: known.get(ref) or _Wanted()
+            for ref in (rollout.present, rollout.candidate)
+            if ref is not None
+        }
 
     def on_loaded(
         self, event: ReleaseLoaded, models: Mapping[str, HostedModel]

@@ -50,6 +50,7 @@ from drlctl.runtime.messages import (
     Drift,
     Ended,
     NodeReport,
+    Observation,
     Outcome,
     PolicyView,
     Rollout,
@@ -309,35 +310,17 @@ class DeviceReports(Extension, RequestHook[DeviceRequest]):
         """Keep an ended request for the next report."""
         if not self._has_reader or caller.has_episode:
             return
-        if outcome.status == "bad_input" and (
-            request is None or request.observation is None or request.turn is None
-        ):
+        if outcome.status == "bad_input" and not _is_in_canary(request):
             # Only a canary counts it, because a broken model also fails on good inputs, or answers
             # them with NaN.
             return
 
-        record = Record(
-            request.request_id
-            if request is not None
-            else make_local_id(caller.number, outcome.request_id),
-            outcome,
-        )
+        if request is None:
+            record = Record(make_local_id(caller.number, outcome.request_id), outcome)
+        else:
+            record = Record(request.request_id, outcome)
         if request is not None and request.observation is not None:
-            digest = request.policy.digest if request.policy is not None else ""
-            record.origin = DecisionOrigin(
-                observation=request.observation,
-                reason=request.reason,
-                digest=digest,
-                turn=request.turn,
-            )
-            turn = self._releases.rollout.turn
-            if (
-                request.submit.is_second_choice
-                and turn
-                and turn.is_candidates
-                and request.hosted in self._node.models.in_use.values()
-            ):
-                record.origin = replace(record.origin, turn=turn.number, is_unfit=True)
+            record.origin = self._make_origin(request, request.observation)
             record.arrived_at_s = request.arrived_at_s
             record.is_decided_once = (
                 len(request.attempts) <= 1
@@ -350,6 +333,21 @@ class DeviceReports(Extension, RequestHook[DeviceRequest]):
             self.next_tick_at_s = 0.0
         elif self._candidate:
             self.report_at(self._reported_at_s + ROLLOUT_PERIOD_S)
+
+    def _make_origin(self, request: DeviceRequest, observation: Observation) -> DecisionOrigin:
+        """Describe how a request was decided: what the policy saw, and in which canary turn."""
+        digest = request.policy.digest if request.policy is not None else ""
+        origin = DecisionOrigin(
+            observation=observation, reason=request.reason, digest=digest, turn=request.turn
+        )
+
+        turn = self._releases.rollout.turn
+        if turn is None or not turn.is_candidates:
+            return origin
+        if request.submit.is_second_choice and request.hosted in self._node.models.in_use.values():
+            # The input does not fit the candidate, so the release in use has taken the request.
+            return replace(origin, turn=turn.number, is_unfit=True)
+        return origin
 
     def handle(self, event: Notice) -> Sequence[Instruction]:
         """Send the reports that are due, or bring the next one forward."""
@@ -601,3 +599,8 @@ def _is_slow_and_shared(up: Connection) -> bool:
     # A resting device is rarely counted.
     has_other_users = up.num_others > 0 or any(up.others_shares[:1])
     return has_other_users and up.estimate.rate_bytes_per_s < SLOW_BYTES_PER_S
+
+
+def _is_in_canary(request: DeviceRequest | None) -> bool:
+    """Whether a request was decided in a turn of a canary."""
+    return request is not None and request.observation is not None and request.turn is not None

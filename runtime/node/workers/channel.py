@@ -169,16 +169,18 @@ class Channel:
         )
         self._flush()
 
-    def _flush(self, is_resumed: bool = False) -> None:
-        if is_resumed:
-            get_running_loop().remove_writer(self.socket)
+    def _flush(self) -> None:
         try:
             while self._unsent:
                 del self._unsent[: self.socket.send(self._unsent)]
         except BlockingIOError:
-            get_running_loop().add_writer(self.socket, self._flush, True)
+            get_running_loop().add_writer(self.socket, self._resume_flush)
         except ConnectionError:
             self._unsent.clear()
+
+    def _resume_flush(self) -> None:
+        get_running_loop().remove_writer(self.socket)
+        self._flush()
 
     def receive(self) -> Any:
         """The next message.

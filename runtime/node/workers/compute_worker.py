@@ -119,9 +119,8 @@ class ComputeWorker:
     def _compute(self, rows: Sequence[Run], fixed_fraction: float) -> list[Computed]:
         """Decode, compute and encode the rows as one batch.
 
-        Each row waits for the decoding and encoding of all rows.
-
-        `fixed_fraction`: the share of one row's reference time that a batch takes only once.
+        Each row waits for the decoding and encoding of all rows. `fixed_fraction` is the share of
+        one row's reference time that a batch takes only once.
         """
         raise_if_cancelled()
         first = rows[0]
@@ -134,14 +133,13 @@ class ComputeWorker:
 
         started_at_s = time.perf_counter()
         unpacked = [unpack(row.payload) for row in rows]
-        # For each row: its input tensors, and the Timing of decoding its image file.
         is_parallel = len(rows) > 1 and not is_on_cpu  # the cores of an accelerator's host are idle
         tensors = [each.tensors for each in unpacked]
-        read = (
-            self._decoders.map(self._read, rows, tensors)
-            if is_parallel
-            else map(self._read, rows, tensors)
-        )
+        if is_parallel:
+            read = self._decoders.map(self._read, rows, tensors)
+        else:
+            read = map(self._read, rows, tensors)
+        # For each row: its input tensors, and the Timing of decoding its image file.
         inputs, decodings = zip(*read, strict=True)
         read_at_s = time.perf_counter()
         outputs, exit, typical_s = self._run(first, inputs, fixed_fraction, scale)
@@ -153,17 +151,7 @@ class ComputeWorker:
         has_own_core = is_on_cpu and not first.is_alone
         if len(rows) == 1 and (has_own_core or not has_overlapped):
             stages = Timing(time.perf_counter() - read_at_s, reference_s)
-            is_whole = first.stop - first.start == engine.manifest.num_stages and not first.early
-            # The reference time of decoding is the full size's.
-            has_own_size = engine.manifest.variants[first.variant].preprocessing
-            self._meter.add(
-                engine,
-                first.variant,
-                stages,
-                NOT_DECODED if has_own_size else decodings[0],
-                is_alone=first.is_alone,
-                is_whole=is_whole,
-            )
+            self._record_speed(engine, first, stages, decodings[0])
 
         payloads = [
             self._pack_response(row, exit, tensors)
@@ -172,17 +160,15 @@ class ComputeWorker:
             for row, tensors in zip(rows, outputs, strict=True)
         ]
         codecs_s = list(map(_sum_codec_s, rows, unpacked, payloads))
-        codec_s = sum(codecs_s) + min(
-            sum(decoding.took_s for decoding in decodings), read_at_s - started_at_s
-        )
+        decoding_s = min(sum(decoding.took_s for decoding in decodings), read_at_s - started_at_s)
+        codec_s = sum(codecs_s) + decoding_s
         overran = False
 
-        # an emulated tier multiplies reference times and shortest codec times, so that it does not
-        # multiply the noise of the host
+        # An emulated tier multiplies reference times and shortest codec times, so that it does not
+        # multiply the noise of the host.
         if first.slowdown > 1:
-            least_s = sum(map(self._find_least_codec_s, rows, outputs, payloads, codecs_s)) + sum(
-                one.reference_s for one in decodings
-            )
+            least_s = sum(map(self._find_least_codec_s, rows, outputs, payloads, codecs_s))
+            least_s += sum(decoding.reference_s for decoding in decodings)
             codec_s = max(codec_s, first.slowdown * least_s)
             emulated_s = first.slowdown * (reference_s + least_s)
             overran = time.perf_counter() - started_at_s >= emulated_s
@@ -208,6 +194,16 @@ class ComputeWorker:
             )
             for row, payload in zip(rows, payloads, strict=True)
         ]
+
+    def _record_speed(self, engine: Engine, job: Run, stages: Timing, decoding: Timing) -> None:
+        """Add the timings of a job that was not part of a batch to the speed estimate."""
+        is_whole = job.stop - job.start == engine.manifest.num_stages and not job.early
+        if engine.manifest.variants[job.variant].preprocessing:
+            # The variant has its own size, but the reference time of decoding is the full size's.
+            decoding = NOT_DECODED
+        self._meter.add(
+            engine, job.variant, stages, decoding, is_alone=job.is_alone, is_whole=is_whole
+        )
 
     def _pack_response(self, job: Run, exit: int, outputs: Sequence[np.ndarray]) -> Payload:
         """The outputs of an exit, or the objects in them.
@@ -251,7 +247,7 @@ class ComputeWorker:
         is_threaded = choice.is_threaded()
         started_at_s = time.perf_counter()
         result = _run_on(threaded if is_threaded else engine, job, inputs, fixed_fraction)
-        choice.add(is_threaded, (time.perf_counter() - started_at_s) / scale)
+        choice.add((time.perf_counter() - started_at_s) / scale, threaded=is_threaded)
         return result
 
     def _read(self, job: Run, tensors: Sequence[np.ndarray]) -> tuple[Sequence[np.ndarray], Timing]:
@@ -379,7 +375,7 @@ def _run_on(
             engine.manifest.sum_reference_s(*segment), fixed_fraction, len(inputs)
         )
         return _Ran(engine.run_batch(*segment, inputs), job.exit, reference_s)
-    response = run_segment(engine, *segment, job.early, inputs[0])
+    response = run_segment(engine, *segment, early=job.early, tensors=inputs[0])
     return _Ran([response.tensors], response.exit, response.reference_s)
 
 

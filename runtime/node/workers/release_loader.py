@@ -64,6 +64,7 @@ from drlctl.runtime.messages.health import MAX_ERROR_CHARS, Condition
 from drlctl.runtime.node.config import NodeConfig
 from drlctl.runtime.node.release_record import ReleaseRecord
 from drlctl.runtime.node.workers.channel import MeasurePower
+from drlctl.runtime.node.workers.memory_plan import MemoryPlan
 from drlctl.runtime.node.workers.provision import Provision, StoppableSession
 from drlctl.runtime.transport.session import CONNECT_S, Session
 from drlctl.runtime.transport.sockets import HANDSHAKE_MS, Context
@@ -150,6 +151,7 @@ class ReleaseLoader(JobThread[Job, ReleaseLoaded]):
         provision: Provision,
         policies: PolicyStore | None,
         wake: Callable[[], None],
+        *,
         configurator: Configurator | None = None,
     ) -> None:
         super().__init__("releases", self._perform_job, wake)
@@ -245,8 +247,9 @@ class ReleaseLoader(JobThread[Job, ReleaseLoaded]):
         return self._wait_for_release()
 
     def _wait_for_release(self) -> ReleaseLoaded:
-        # `error` is that of the last load, and goes to the controller with the next report.
-        error = logged = ""
+        """Ask the controller for its release, again and again, until one can be loaded."""
+        error = ""  # of the last load; it goes to the controller with the next report
+        logged = ""
         num_attempts = 0
         while True:
             with Session(self._context, self._controller) as session:
@@ -255,18 +258,16 @@ class ReleaseLoader(JobThread[Job, ReleaseLoaded]):
                 except DrlctlError as exc:
                     reason = str(exc)
                 else:
-                    if (loaded := self._attempt(ref, session)).models or not loaded.error:
+                    loaded = self._attempt(ref, session)
+                    if loaded.models or not loaded.error:
                         self._keep(ref)
                         return loaded
                     reason = error = loaded.error[:MAX_ERROR_CHARS]
-                # As a last resort, a device takes any release on its disk, even one whose probation
-                # it did not survive.
-                for ref in reversed(self.record.content.used):
-                    if (
-                        self._config.tier == "device"
-                        and (loaded := self._attempt(ref, None)).models
-                    ):
-                        return loaded
+
+                last_resort = self._load_last_resort()
+                if last_resort is not None:
+                    return last_resort
+
                 num_attempts += 1
                 if self._config.exit_with_parent and num_attempts == NUM_CHILD_ATTEMPTS:
                     raise InvalidRelease(reason)
@@ -274,6 +275,16 @@ class ReleaseLoader(JobThread[Job, ReleaseLoaded]):
                     log.warning("the node waits for its controller's release: %s", reason)
                     logged = reason
                 time.sleep(START_PAUSE_S)
+
+    def _load_last_resort(self) -> ReleaseLoaded | None:
+        """On a device, load any release on the disk, even one whose probation it has failed."""
+        if self._config.tier != "device":
+            return None
+        for ref in reversed(self.record.content.used):
+            loaded = self._attempt(ref, None)
+            if loaded.models:
+                return loaded
+        return None
 
     def _ask_for_release(self, session: Session, error: str) -> ReleaseRef:
         session.send(
@@ -307,30 +318,39 @@ class ReleaseLoader(JobThread[Job, ReleaseLoaded]):
             self.record.update(job.at_s)
             return None
         if isinstance(job, KeepRelease):
-            if job.restarts or job.ref in self._risky:
-                # The probation begins again, because the first requests may come long after the
-                # loading.
-                self.record.begin_probation(job.ref)
-                self.record.end_loading(time.perf_counter())
-            self._keep(job.ref)
-            if job.restarts and self._configurator is not None:
-                # Without the record and the files on the disk, the node might start with the old
-                # release again.
-                if not self.record.is_saved or self._unkept:
-                    self._unkept = None
-                    return ReleaseLoaded(
-                        ref=job.ref,
-                        error="its settings need a restart, but the node cannot write to its disk",
-                        at_s=0.0,
-                    )
-                self._configurator.restart()
-            return None
+            return self._put_in_use(job)
 
         try:
             with StoppableSession(self._context, self._controller, self._cancelled) as session:
                 return self._attempt(job.ref, session)
         except DrlctlError as exc:
             return ReleaseLoaded(ref=job.ref, error=str(exc), at_s=0.0)
+
+    def _put_in_use(self, job: KeepRelease) -> ReleaseLoaded | None:
+        """Keep a release for the next start, and restart the node if its settings need that.
+
+        Returns an event with an error if the node must restart, but cannot.
+        """
+        if job.restarts or job.ref in self._risky:
+            # The probation begins again, because the first requests may come long after the
+            # loading.
+            self.record.begin_probation(job.ref)
+            self.record.end_loading(time.perf_counter())
+        self._keep(job.ref)
+        if not job.restarts or self._configurator is None:
+            return None
+
+        # Without the record and the files on the disk, the node might start with the old release
+        # again.
+        if not self.record.is_saved or self._unkept:
+            self._unkept = None
+            return ReleaseLoaded(
+                ref=job.ref,
+                error="its settings need a restart, but the node cannot write to its disk",
+                at_s=0.0,
+            )
+        self._configurator.restart()
+        return None
 
     # ------------------------------------------------------------ loading
 
@@ -358,32 +378,13 @@ class ReleaseLoader(JobThread[Job, ReleaseLoaded]):
             self.record.end_loading(time.perf_counter())
 
     def _load(self, ref: ReleaseRef, session: Session | None) -> ReleaseLoaded:
+        """Fetch a release and its files, and load its models and policies."""
         self._skipped = []
         if session:
             self.record.check(ref)
 
-        data = fetch_small(
-            session,
-            StoredFile(path="release", sha256=ref.sha256, num_bytes=ref.num_bytes),
-            self._store,
-        )
-        release = read_release(data)
-        keys = self._config.signers_dir
-        if keys is not None and not is_signed_by(data, Keyring(keys).read_signers()):
-            raise InvalidRelease(
-                "no trusted key has signed the release; expected that of the site's controller"
-            )
-
-        limits = DEFAULT_LIMITS
-        needs_restart = False
-        if self._configurator:
-            limits = self._configurator.read_limits(release.site_config)
-            with self._optional():
-                needs_restart = not self._configurator.fits(release.site_config)
-            # Releases on the disk configure a starting node only once, or two that fail would take
-            # turns for ever.
-            if needs_restart and not self._hashes and (session or not self._configurator.number):
-                raise OtherConfiguration(release)
+        release = self._fetch_release(ref, session)
+        limits, needs_restart = self._read_configuration(release, session)
 
         models = release.models
         hashes = [
@@ -399,23 +400,13 @@ class ReleaseLoader(JobThread[Job, ReleaseLoaded]):
 
         hashes += [file.sha256 for manifest in manifests for file in list_stored_files(manifest)]
         self._store.hold("loaded", hashes)  # again, with the files that the manifests name
-        plans = list(
-            zip(
-                manifests,
-                self._provision.plan(manifests, limits.allowance, can_fetch=session is not None),
-                strict=True,
-            )
-        )
+        planned = self._provision.plan(manifests, limits.allowance, can_fetch=session is not None)
+        plans = list(zip(manifests, planned, strict=True))
 
-        # Before the probation, so that a power cut during a long download does not count against
-        # the release.
+        # This comes before the probation, so that a power cut during a long download does not
+        # count against the release.
         if session is not None:
-            for file in (
-                file
-                for manifest, plan in plans
-                for file in list_files(manifest, self._config.tier, plan.absent)
-            ):
-                fetch_parts(session, file, self._store)
+            self._fetch_model_files(plans, session)
 
         has_new_model = not all(
             self._provision.is_loaded(manifest, plan) for manifest, plan in plans
@@ -438,18 +429,60 @@ class ReleaseLoader(JobThread[Job, ReleaseLoaded]):
         self._hashes[ref] = hashes
         self._allowance = limits.allowance
         ring = self._context.keyring
+        moved_to = release.find_move_address(self._config.name, ring.own.public) if ring else None
         return ReleaseLoaded(
             ref=ref,
             models=tuple(prepared),
             policies=policies,
-            moved_to=release.find_move_address(self._config.name, ring.own.public)
-            if ring
-            else None,
+            moved_to=moved_to,
             limits=decode_limits(self.record.limits, limits),
             error="; ".join(map(str, self._skipped)),
             needs_restart=needs_restart,
             at_s=0.0,
         )
+
+    def _fetch_release(self, ref: ReleaseRef, session: Session | None) -> Release:
+        """Fetch a release. A node with keys raises InvalidRelease unless it trusts the signer."""
+        file = StoredFile(path="release", sha256=ref.sha256, num_bytes=ref.num_bytes)
+        data = fetch_small(session, file, self._store)
+        release = read_release(data)
+
+        keys = self._config.signers_dir
+        if keys is not None and not is_signed_by(data, Keyring(keys).read_signers()):
+            raise InvalidRelease(
+                "no trusted key has signed the release; expected that of the site's controller"
+            )
+        return release
+
+    def _read_configuration(
+        self, release: Release, session: Session | None
+    ) -> tuple[RequestLimits, bool]:
+        """The limits in a release's site configuration, and whether the node must restart for it.
+
+        A node that is still starting raises OtherConfiguration in place of a restart.
+        """
+        if not self._configurator:
+            return DEFAULT_LIMITS, False
+
+        limits = self._configurator.read_limits(release.site_config)
+        needs_restart = False
+        with self._optional():
+            needs_restart = not self._configurator.fits(release.site_config)
+
+        is_starting = not self._hashes
+        # Releases on the disk configure a starting node only once, or two that fail would take
+        # turns for ever.
+        if needs_restart and is_starting and (session or not self._configurator.number):
+            raise OtherConfiguration(release)
+        return limits, needs_restart
+
+    def _fetch_model_files(
+        self, plans: Sequence[tuple[Manifest, MemoryPlan]], session: Session
+    ) -> None:
+        """Download the files that this tier needs for the planned variants of each model."""
+        for manifest, plan in plans:
+            for file in list_files(manifest, self._config.tier, plan.absent):
+                fetch_parts(session, file, self._store)
 
     def _refill(self) -> None:
         manifests = [

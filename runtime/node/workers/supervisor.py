@@ -2,12 +2,15 @@
 
 It replaces that process when it dies or hangs, and finds who is to blame.
 
-    what happens to the process                     its jobs
-    it crashes, or is killed                        they are retried, each alone on the node
-    it ignores a cancellation or a Poll             it is killed, and all are retried
-    it crashes or hangs again with such a job       that job fails as `bad_input`, which no node retries, if the machine is healthy
-    it is killed again with such a job alone        that job fails as `overload`: another machine may have more memory
-    its successor fails the self-test               the machine is sick, so jobs fail as `internal` until a process passes
+    what happens to the process          its jobs
+    it crashes, or is killed             they are retried, each alone on the node
+    it ignores a cancellation or a Poll  it is killed, and all are retried
+    it crashes or hangs again            that job fails as `bad_input`, which no node retries, if
+        with such a job                  the machine is healthy
+    it is killed again                   that job fails as `overload`, since another machine may
+        with such a job alone            have more memory
+    its successor fails the self-test    the machine is sick, so jobs fail as `internal` until a
+                                         process passes
 
 A new process runs the self-test before it gets any job, on the node's own inputs. So no request
 can make it fail. crash_history.py chooses its length.
@@ -119,7 +122,7 @@ class _Child:
 
     def _connect(self, kind: object) -> Channel:
         ours, theirs = socket.socketpair()
-        ours.setblocking(False)
+        ours.settimeout(0)  # non-blocking
         with theirs:
             socket.send_fds(self._calls.socket, [b"+"], [theirs.fileno()])
         return Channel(ours, kind)
@@ -381,7 +384,7 @@ class WorkerSupervisor:
                     else math.inf
                 )
                 self._serving.slots[task.slot].send(task.job)
-        self.busy.set(bool(self._running))
+        self.busy.set(is_busy=bool(self._running))
 
     def _find_failure(self, task: _Task) -> tuple[Status, str] | None:
         """Why a waiting task will not run; None if it may."""
@@ -506,7 +509,10 @@ class WorkerSupervisor:
         )
 
     def _replace(self, hung: list[_Task]) -> None:
-        """End the process, start another, and fail or retry its jobs."""
+        """End the process, start another, and fail or retry its jobs.
+
+        `hung` has the jobs for which the process counts as hung, if any.
+        """
         assert self._serving is not None
         for channel in (self._serving.control, *self._serving.slots.values()):
             self._loop.remove_reader(channel.socket)
@@ -522,26 +528,14 @@ class WorkerSupervisor:
             "error",
         )
         self._history.record_crash(time.perf_counter())
+
         is_crash = exit_code != -signal.SIGKILL
         causes = hung or list(self._running.values())
         for task in reversed(self._running.values()):
             is_cause = causes == [task] and not self._calling.locked()
-            is_repeated = is_cause and task.request_ids[0] in self._suspects
-            if isinstance(task.job, RunBatch):
-                self._fail(task, "internal", "has lost the batch")
-            elif is_repeated and (is_crash or hung):
-                task.accusation = f"its worker process {reason} twice while computing the input"
-                self._waiting.insert(0, task)
-            elif is_repeated:
-                self._fail(
-                    task,
-                    "overload",
-                    "probably has too little memory for this input: its worker process was killed"
-                    " twice",
-                )
-            else:
-                task.has_crashed = is_cause and is_crash
-                self._waiting.insert(0, task)
+            self._retry_or_fail(
+                task, reason, is_cause=is_cause, is_crash=is_crash, has_hung=bool(hung)
+            )
 
         for task in causes:
             self._suspects += task.request_ids
@@ -551,3 +545,32 @@ class WorkerSupervisor:
         self._running.clear()
         self._dispatch()
         threading.Thread(target=self._recover, name="recovery", daemon=True).start()
+
+    def _retry_or_fail(
+        self, task: _Task, reason: str, *, is_cause: bool, is_crash: bool, has_hung: bool
+    ) -> None:
+        """Put a job of a process that has ended at the front of the queue, or fail it.
+
+        Args:
+            task: The job.
+            reason: What has happened to the process, in words.
+            is_cause: Whether this job is the only one that can have caused it.
+            is_crash: Whether the process has ended in any other way than by SIGKILL.
+            has_hung: Whether the process has hung.
+        """
+        is_repeated = is_cause and task.request_ids[0] in self._suspects
+        if isinstance(task.job, RunBatch):
+            self._fail(task, "internal", "has lost the batch")
+        elif is_repeated and (is_crash or has_hung):
+            task.accusation = f"its worker process {reason} twice while computing the input"
+            self._waiting.insert(0, task)
+        elif is_repeated:
+            self._fail(
+                task,
+                "overload",
+                "probably has too little memory for this input: its worker process was killed"
+                " twice",
+            )
+        else:
+            task.has_crashed = is_cause and is_crash
+            self._waiting.insert(0, task)

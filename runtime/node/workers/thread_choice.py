@@ -37,7 +37,7 @@ class ThreadChoice:
             return is_faster
         return not is_faster
 
-    def add(self, threaded: bool, took_s: float) -> None:
+    def add(self, took_s: float, *, threaded: bool) -> None:
         """Add the duration of a run."""
         self._took_s[threaded].append(took_s)
         self._num_runs += 1

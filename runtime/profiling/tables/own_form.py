@@ -98,8 +98,8 @@ def find_tier(name: str, config: TableConfig, place: str) -> Tier | None:
     if config.tiers:
         return None
     raise InvalidTable(
-        f"{place}, column 'tier': expected device, edge or cloud, got {name!r}; rename it, or say in a replay which machine is which tier:"
-        f' tiers = {{ device = "{name}" }}'
+        f"{place}, column 'tier': expected device, edge or cloud, got {name!r}; rename it, or say"
+        f' in a replay which machine is which tier: tiers = {{ device = "{name}" }}'
     )
 
 
@@ -116,35 +116,21 @@ def _check_machines(used: list[tuple[CsvRow, BlockMeasurement]]) -> None:
             and (other := first.setdefault((found.tier, found.variant), machine)) != machine
         ):
             raise InvalidTable(
-                f"{row.place}: expected one machine as the {found.tier}, got {other!r} and {machine!r}; remove the rows of one, or choose"
-                f' among them in a description of the table: tiers = {{ {found.tier} = "{other}", ... }}'
+                f"{row.place}: expected one machine as the {found.tier}, got {other!r} and"
+                f" {machine!r}; remove the rows of one, or choose among them in a description of"
+                f' the table: tiers = {{ {found.tier} = "{other}", ... }}'
             )
 
 
 def _read_measurement(
     row: CsvRow, templates: dict[str, str], config: TableConfig
 ) -> BlockMeasurement | None:
-    """The measurement in a row; None if it is of a machine that is not used.
+    """Read the measurement in a row, or return None if it is of a machine that is not used.
 
-    `templates`: column -> a template like `{latency_s}`, which the row's cells fill. The column
-    `block` has the number of one block, or the two cuts around several blocks that were measured
-    together.
+    `templates` has a template like `{latency_s}` for each column, which the row's cells fill.
     """
     filled = {name: row.fill(text) for name, text in templates.items()}
-    # Group 1 is the first number, and group 2 the one after a dash.
-    block = _BLOCK.fullmatch(filled["block"])
-    if block is None or (block[2] and int(block[1]) >= int(block[2])):
-        raise InvalidTable(
-            f"{row.place}, column 'block': expected a number like 3, or two cuts like 2-5, got"
-            f" {filled['block']!r}"
-        )
-    if block[2]:
-        start = int(block[1])
-        stop = int(block[2])
-    else:
-        # A table may number its first block 0 in place of 1.
-        stop = int(block[1]) + 1 - config.first_block
-        start = max(0, stop - 1)
+    start, stop, together = _read_block(filled["block"], config, row.place)
 
     is_input = stop == 0
     if is_input and not filled["tier"]:
@@ -154,29 +140,54 @@ def _read_measurement(
     if tier is None and not is_input:
         return None
 
-    numbers = {}
-    for name, text in filled.items():
-        if name in ("seconds", "bytes", "joules", *SHARES) and text:
-            scale = config.scale.get(name, 1.0)
-            numbers[name] = scale * to_number(
-                text, row.place, name, most=1 / scale if name in SHARES else math.inf
-            )
-
+    numbers = _read_numbers(filled, config, row.place)
     if "seconds" not in numbers and not is_input:
         raise InvalidTable(
             f"{row.place}, column 'seconds': it is empty; only block 0, the input, has no time"
         )
 
+    exit = None
+    if "accuracy" in numbers:
+        exit = ExitShares(**{name: numbers[name] for name in SHARES if name in numbers})
     return BlockMeasurement(
         tier=tier,
         start=start,
         stop=stop,
         variant=filled.get("variant") or DEFAULT_VARIANT,
-        together=bool(block[2]),
+        together=together,
         seconds=numbers.get("seconds"),
         num_bytes=numbers.get("bytes"),
         joules=numbers.get("joules"),
-        exit=ExitShares(**{name: numbers[name] for name in SHARES if name in numbers})
-        if "accuracy" in numbers
-        else None,
+        exit=exit,
     )
+
+
+def _read_block(text: str, config: TableConfig, place: str) -> tuple[int, int, bool]:
+    """Read the column `block` as (start, stop, whether it is a range).
+
+    It has the number of one block, or the two cuts around several blocks that were measured
+    together.
+    """
+    # Group 1 is the first number, and group 2 the one after a dash.
+    block = _BLOCK.fullmatch(text)
+    if block is None or (block[2] and int(block[1]) >= int(block[2])):
+        raise InvalidTable(
+            f"{place}, column 'block': expected a number like 3, or two cuts like 2-5, got {text!r}"
+        )
+    if block[2]:
+        return int(block[1]), int(block[2]), True
+
+    # A table may number its first block 0 in place of 1.
+    stop = int(block[1]) + 1 - config.first_block
+    return max(0, stop - 1), stop, False
+
+
+def _read_numbers(cells: dict[str, str], config: TableConfig, place: str) -> dict[str, float]:
+    """The scaled values of the numeric columns that are not empty."""
+    numbers = {}
+    for name, text in cells.items():
+        if name in ("seconds", "bytes", "joules", *SHARES) and text:
+            scale = config.scale.get(name, 1.0)
+            most = 1 / scale if name in SHARES else math.inf
+            numbers[name] = scale * to_number(text, place, name, most=most)
+    return numbers

@@ -2,10 +2,12 @@
 
 It clips the updates, adds Gaussian noise to their sum, and accounts for the privacy loss.
 
-    sensitivity of a sum of clipped updates      C                   (one client joins or leaves)
-    with running statistics                      C / sqrt(2) for them, and as much for the gradients: together C
-    noise on the sum                             N(0, (z C)^2)       z is the noise multiplier
-    Renyi DP of one round, Poisson sampling q    eps(a) = 1/(a-1) log sum_k C(a,k) (1-q)^(a-k) q^k exp((k^2-k)/(2 z^2))
+    sensitivity of a sum of clipped updates      C, if one client joins or leaves
+    with running statistics                      C / sqrt(2) for them, and as much for the
+                                                 gradients: together C
+    noise on the sum                             N(0, (z C)^2), where z is the noise multiplier
+    Renyi DP of one round, Poisson sampling q    eps(a) = 1/(a-1) log sum_k C(a,k) (1-q)^(a-k) q^k
+                                                                            exp((k^2-k)/(2 z^2))
     several rounds                               the sum of their eps(a); q may differ
     (epsilon, delta)                             min over a of the sum + log(1/delta)/(a-1)
 

@@ -1,8 +1,9 @@
 """Client drift: the part of the clients' updates that cancels out in their mean.
 
-    drift = 1 - |sum_i p_i u_i|^2 / sum_i p_i |u_i|^2        0: equal updates; near 1: they cancel out
+    drift = 1 - |sum_i p_i u_i|^2 / sum_i p_i |u_i|^2
 
-p_i are the clients' shares of the examples.
+It is 0 for equal updates, and near 1 if they cancel out. p_i are the clients' shares of the
+examples.
 Source: Karimireddy et al., "SCAFFOLD", ICML 2020, section 3; the normalisation is our own.
 """
 

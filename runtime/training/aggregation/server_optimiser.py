@@ -4,9 +4,11 @@ The combined update d takes the place of a negative gradient. Moments are float6
 `ServerState`.
 
     plain       w += d
-    momentum    m = b1 m + d;  w += m                                    Source: Hsu et al., 2019, section 4.3 (FedAvgM)
+    momentum    m = b1 m + d;  w += m
+                Source: Hsu et al., 2019, section 4.3 (FedAvgM)
     adam        m = b1 m + (1 - b1) d;  v = b2 v + (1 - b2) d^2
-                w += lr m / (sqrt(v) + tau), without bias correction     Source: Reddi et al., ICLR 2021, Algorithm 2 (FedAdam)
+                w += lr m / (sqrt(v) + tau), without bias correction
+                Source: Reddi et al., ICLR 2021, Algorithm 2 (FedAdam)
 """
 
 from __future__ import annotations

@@ -116,7 +116,7 @@ def read_vector(payload: Payload, num_parameters: int) -> Vector | None:
     return None
 
 
-def pool_metrics(headers: Sequence[UpdateHeader], has_traffic: bool) -> dict[str, float]:
+def pool_metrics(headers: Sequence[UpdateHeader], *, has_traffic: bool) -> dict[str, float]:
     """Pool the metrics of clients that worked in parallel.
 
     The result has the mean loss, the longest times, and the total costs. `has_traffic` says whether
@@ -131,11 +131,10 @@ def pool_metrics(headers: Sequence[UpdateHeader], has_traffic: bool) -> dict[str
     for name in ("compute_s", "transfer_s", "serving_s"):
         pooled[name] = max(header.metrics.get(name, 0.0) for header in headers)
 
-    for name in (
-        ("joules", "raw_bytes", "uplink_up_bytes", "uplink_down_bytes")
-        if has_traffic
-        else ("joules",)
-    ):
+    costs = ["joules"]
+    if has_traffic:
+        costs += ["raw_bytes", "uplink_up_bytes", "uplink_down_bytes"]
+    for name in costs:
         pooled[name] = sum(header.metrics.get(name, 0.0) for header in headers)
     return pooled
 
@@ -145,6 +144,6 @@ def chain_metrics(steps: Sequence[Mapping[str, float]]) -> dict[str, float]:
 
     The result has the last loss, the worst serving latency, and the sums of the others.
     """
-    # So the node above accepts them.
+    # The sums are capped, so that the upstream node accepts them.
     sums = {name: min(sum(step[name] for step in steps), MAX_MEASURED) for name in steps[0]}
     return sums | {"loss": steps[-1]["loss"], "serving_s": max(step["serving_s"] for step in steps)}

@@ -2,7 +2,7 @@
 
 This is the only code that handles lost, repeated and late messages.
 
-    client ──Join──► server                      a heartbeat: the client is there, and is busy or idle
+    client ──Join──► server                      a heartbeat: the client is there, busy or idle
     server ──Call──► client ──Reply──► server    at most one call per client at a time
 
 A call is sent again, with exponential backoff, when its client turns out to be idle. So a client

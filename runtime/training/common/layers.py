@@ -47,7 +47,7 @@ def freeze_lowest_layers(network: nn.Module, count: int) -> None:
             f" {', '.join(names)}"
         )
     for name in names[:count]:
-        network.get_submodule(name).requires_grad_(False)
+        network.get_submodule(name).requires_grad_(requires_grad=False)
 
 
 def _list_with_parameters(module: nn.Module) -> list[tuple[str, nn.Module]]:

@@ -101,7 +101,7 @@ def fit_heads(
     """
     layers = dict(network.named_modules())
     if head_only:
-        network.requires_grad_(False)
+        network.requires_grad_(requires_grad=False)
 
     for name in heads:
         old = layers.get(name)
@@ -114,7 +114,7 @@ def fit_heads(
             network.set_submodule(
                 name, make_resized_layer(old, num_classes, has_bias=old.bias is not None)
             )
-        network.get_submodule(name).requires_grad_(True)
+        network.get_submodule(name).requires_grad_(requires_grad=True)
 
 
 def hash_layout(network: nn.Module) -> str:

@@ -5,8 +5,10 @@ Requests and heartbeats can pass between the parts.
 The parts go first, and then the message without its tensors. So the receiver checks its sender like
 that of any other message. Each connection moves one such message at a time in each direction.
 
-    sender:    `send` ──TensorPart──► receiver: `on_part` ──PartTaken──► sender: `on_part` sends the next part, and at last the message
-    receiver:  `complete` puts the tensors back into the message
+    1. The sender's `send` sends the first TensorParts.
+    2. The receiver's `on_part` replies to each with PartTaken.
+    3. The sender's `on_part` sends the next part, and at last the message.
+    4. The receiver's `complete` puts the tensors back into the message.
 """
 
 from __future__ import annotations

@@ -308,7 +308,7 @@ class FederatedRound:
         *_, slowest = self.updates.values()
         metrics = pool_metrics(
             [update.header for update in self.weigh_updates()],
-            self.node.job.architecture != "federated",
+            has_traffic=self.node.job.architecture != "federated",
         )
         rest_s = metrics["lasted_s"] = self._ended_at_s - self._began_at_s
         for name in ("compute_s", "transfer_s"):

@@ -23,9 +23,9 @@ def pool_tallies(tallies: Collection[Tally]) -> tuple[float, float] | tuple[None
     total = sum(tally.num_examples for tally in tallies)
     if not total:
         return None, None
-    return sum(tally.num_right for tally in tallies) / total, math.fsum(
-        tally.loss * (tally.num_examples / total) for tally in tallies
-    )
+    accuracy = sum(tally.num_right for tally in tallies) / total
+    loss = math.fsum(tally.loss * (tally.num_examples / total) for tally in tallies)
+    return accuracy, loss
 
 
 def add_device_scores(total: Scores, scores: Scores | None, job: FitJob, name: str) -> None:

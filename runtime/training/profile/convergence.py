@@ -3,9 +3,10 @@
 It gives the expected loss after rounds with any numbers of local steps (tau).
 
     useful steps   s <- s + tau / (1 + (tau / half_tau) ^ saturation)
-    excess loss    e <- k e + (1 - k) excess (tau / REFERENCE_TAU) ^ excess_power,      k = exp(-tau / excess_steps)
-    loss           least_loss + (initial_loss - least_loss) / (1 + (s / knee_steps) ^ sharpness) ^
-                   decay + e
+    excess loss    e <- k e + (1 - k) excess (tau / REFERENCE_TAU) ^ excess_power,
+                   where k = exp(-tau / excess_steps)
+    loss           least_loss + e
+                   + (initial_loss - least_loss) / (1 + (s / knee_steps) ^ sharpness) ^ decay
 
 Clients with unequal data drift apart, which has two effects. The late steps of a long round help
 little. And long rounds leave an excess loss, which shorter ones remove again. The loss falls as a

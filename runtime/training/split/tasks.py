@@ -5,7 +5,7 @@ Each task takes one message between client and split server, and computes the re
 Such a message is a leg. The client trains the layers before the cut, and the leg `part` has their
 weights.
 
-    side     message            answer
+    side     message            reply
     server   weights            part
     client   part               activations of step 0
     server   activations        gradients; logits if the labels stay on the client

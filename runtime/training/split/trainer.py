@@ -10,7 +10,8 @@ its first attempt, so that no step counts twice.
 `part` is the weights of the layers before the cut. In a round:
     server   weights of the whole network -> part
     device   part -> activations                    then, tau times:
-    server   activations -> gradients               if the labels stay on the device: by way of logits and logit_gradients
+    server   activations -> gradients               if the labels stay on the device: by way of
+                                                    logits and logit_gradients
     device   gradients -> activations               after the last step: -> the trained part
     server   part -> update of the whole network
 

@@ -8,11 +8,13 @@ and g the mean gradient. w_i are the client's own weights, and w the global ones
 for tau, and G(t) bounds the final loss. eta is the learning rate, and phi a tuning constant of the
 bound. c is the cost of a local step, and b that of an aggregation.
 
-    each client, at an aggregation, on one minibatch:   rho_i  = |F_i(w_i) - F_i(w)| / |w_i - w|
-                                                        beta_i = |g_i(w_i) - g_i(w)| / |w_i - w|
-    server:   rho, beta = means weighted by examples,   delta = mean of |g_i(w) - g(w)| weighted by examples
-              h(t)  = delta / beta ((eta beta + 1)^t - 1) - eta delta t          gap to centralised training
-              T(t)  = R t / (c t + b)                                            local steps that budget R buys
+    each client, at an aggregation, on one minibatch:
+              rho_i  = |F_i(w_i) - F_i(w)| / |w_i - w|
+              beta_i = |g_i(w_i) - g_i(w)| / |w_i - w|
+    server:   rho, beta = means weighted by examples
+              delta = mean of |g_i(w) - g(w)| weighted by examples
+              h(t)  = delta / beta ((eta beta + 1)^t - 1) - eta delta t  gap to centralised training
+              T(t)  = R t / (c t + b)                                    local steps within budget R
               G(t)  = (1 + sqrt(1 + 4 T^2 phi eta rho h / t)) / (2 eta phi T) + rho h
               tau   = argmin G(t) over t in 1 .. min(SEARCH_FACTOR tau, max_tau)
 

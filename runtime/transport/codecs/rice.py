@@ -3,7 +3,8 @@
 It encodes the gaps between indices: the distance to the previous index, minus one. The lowest `w`
 bits of each gap are written as they are, the rest in unary, as zeros followed by a one.
 
-    code    the low parts of the k gaps, w bits each | the k upper parts        lowest bit first, padded with zeros to whole bytes
+    code    the low parts of the k gaps, w bits each | the k upper parts;
+            lowest bit first, padded with zeros to whole bytes
     bits    at most k (w + 1) + (n - k) // 2^w
 
 Encoder and decoder both choose the `w` that minimises this bound, so it is not transmitted. If more

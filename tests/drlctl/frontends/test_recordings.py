@@ -200,7 +200,7 @@ def test_a_camera_over_http_is_live(container: str) -> None:
 
 def test_the_user_can_say_what_a_source_is(monkeypatch: pytest.MonkeyPatch) -> None:
     def count(source: str, is_live: bool | None, most: int) -> int:
-        with closing(follow_frames(source, is_live)) as frames:
+        with closing(follow_frames(source, is_live=is_live)) as frames:
             return len(list(itertools.islice(frames, most)))
 
     clip, snapshot = record(f"{FRAGMENTS} a.mp4"), record("-frames:v 1 a.jpg")

@@ -498,7 +498,9 @@ def test_the_privacy_of_a_variant_is_measured_once_when_it_is_first_allowed(
 ) -> None:
     attacked = []
 
-    def measure_privacy(engine: Engine, variant: str, *_: object) -> list[SimpleNamespace]:
+    def measure_privacy(
+        engine: Engine, variant: str, *_: object, **__: object
+    ) -> list[SimpleNamespace]:
         attacked.append(variant)
         return [SimpleNamespace(ssim=0.1)] * (engine.manifest.num_stages + 1)
 

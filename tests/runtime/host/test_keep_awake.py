@@ -28,7 +28,7 @@ def test_one_process_of_the_lowest_class_for_each_processor() -> None:
     """One idle-priority process runs on each processor during the block, and none after it."""
 
     def look() -> None:
-        with keep_host_awake(True) as awake:
+        with keep_host_awake(wanted=True) as awake:
             processors = sorted(os.sched_getaffinity(0))
             until(lambda: len(spinners()) == len(processors))  # a new process has no name yet
             found = spinners()
@@ -52,7 +52,7 @@ def settled(child: psutil.Process) -> list[int]:
 
 def test_it_can_be_turned_off() -> None:
     """Nothing runs if it is turned off."""
-    with keep_host_awake(False) as awake:
+    with keep_host_awake(wanted=False) as awake:
         assert not awake
         assert spinners() == []
 

@@ -207,7 +207,7 @@ def test_threads_are_used_while_they_are_faster() -> None:
         chosen = []
         for _ in range(5 * TRY_EVERY):
             chosen.append(choice.is_threaded())
-            choice.add(chosen[-1], threaded_s if chosen[-1] else 1.0)
+            choice.add(threaded_s if chosen[-1] else 1.0, threaded=chosen[-1])
         return float(np.mean(chosen[-TRY_EVERY:]))
 
     assert [share_with_threads(threaded_s) for threaded_s in (0.6, 2.0, 0.6)] == pytest.approx(

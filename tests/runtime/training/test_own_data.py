@@ -329,7 +329,7 @@ def test_a_new_head_keeps_the_classes_that_the_model_knows(shops: dict[str, Path
     ("place", "layer", "reason"),
     [
         (0, torch.nn.Conv2d(3, 8, 1), "other layers here"),
-        (2, torch.nn.GELU(), "gives other replies"),
+        (2, torch.nn.GELU(), "gives other predictions"),
     ],
 )
 def test_a_node_with_other_code_refuses(

@@ -2,13 +2,16 @@
 
 Off by default.
 
-    client u                                    server
-    SecureClient(...)        ── KeyPair ─────►  relays all                      U1: clients that sent keys
-    share_keys(all keys)     ── sealed ──────►  relays each to its recipient    U2: clients that sent shares
-    mask(vector, sealed)     ── y_u ─────────►  sums                            U3: clients that sent a masked vector
-    unmask(U3)               ── Revealed ────►  remove_masks(...)  = sum of x_u over U3
+    client u                                server
+    SecureClient(...)     ── KeyPair ───►   relays all
+    share_keys(all keys)  ── sealed ────►   relays each to its recipient
+    mask(vector, sealed)  ── y_u ───────►   sums
+    unmask(U3)            ── Revealed ──►   remove_masks(...) = sum of x_u over U3
 
-    y_u = x_u + PRG(b_u) + sum over v > u in U2 of PRG(s_uv) - sum over v < u in U2 of PRG(s_uv)      mod 2^32
+U1 are the clients that sent keys, U2 those that sent shares, and U3 those that sent a masked
+vector. Modulo 2^32, that vector is:
+
+    y_u = x_u + PRG(b_u) + sum over v > u in U2 of PRG(s_uv) - sum over v < u in U2 of PRG(s_uv)
 
 Pair masks cancel if both clients are in U3. For each client in U2 but not in U3, `threshold`
 survivors reveal their shares of its mask key. For each client in U3 they reveal those of its own
