@@ -90,7 +90,7 @@ class ExitResults(msgspec.Struct, frozen=True, kw_only=True):
     """Results of one variant's exits on N examples."""
 
     correct: np.ndarray
-    """uint8 [num_exits, N]: 1 where the exit is right."""
+    """uint8 [num_exits, N]: 1 where the exit is correct."""
     entropies: np.ndarray
     """float64 [num_exits, N]: normalised entropy of the logits (runtime/inference/early_exit.py).
     """
@@ -236,7 +236,7 @@ def load_sample(directory: Path, split: str) -> Examples:
 def load_sample_results(directory: Path, split: str, variant: str) -> ExitResults:
     """The results of the variant's exits on the sample. Raises UnknownModel like `load_examples`.
 
-    Without data, the last exit counts as always right, and the others as always wrong.
+    Without data, the last exit counts as always correct, and the others as always wrong.
     """
     if not has_labels(directory, split):
         correct = np.zeros(

@@ -1,9 +1,10 @@
 """Segments: the parts of a model that a node loads and runs.
 
 A model is cut into consecutive stages. An exit is a point at which it can answer, and its head is
-the layers that give that answer. A variant is a form of the model, such as fp32 or int8. A graph is
-the ONNX file of a segment. The graphs of a variant share one file of large weights. A node may run
-a segment as a chain of single stages, and `list_sessions` names the graphs that it then needs.
+the layers that give that prediction. A variant is a form of the model, such as fp32 or int8. A
+graph is the ONNX file of a segment. The graphs of a variant share one file of large weights. A node
+may run a segment as a chain of single stages, and `list_sessions` names the graphs that it then
+needs.
 """
 
 from __future__ import annotations

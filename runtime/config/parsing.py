@@ -117,13 +117,8 @@ def _is_retired(key: str, value: object) -> bool:
             "goals.changed_answers is gone; give --degrade, or name techniques in lossy.always"
         )
 
-    return key in (
-        "changed_answers",
-        "difficulty",
-        "handover",
-        "distribute",
-        "model_memory_bytes",
-    ) and (value is False or value is None)
+    keys = ("changed_answers", "difficulty", "handover", "distribute", "model_memory_bytes")
+    return key in keys and (value is False or value is None)
 
 
 COMPARISONS: dict[str, Callable[[float, float], bool]] = {

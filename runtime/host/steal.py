@@ -1,4 +1,4 @@
-"""Steal time: the share of processor time that the hypervisor gave to other machines."""
+"""Steal time: the share of CPU time that the hypervisor gave to other machines."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ class StealMeter:
         self._before = psutil.cpu_times()
 
     def fraction(self) -> float | None:
-        """Share of steal time in all processor time; None if it cannot be measured."""
+        """Share of steal time in all CPU time; None if it cannot be measured."""
         return compute_stolen_fraction(self._before, psutil.cpu_times())
 
 

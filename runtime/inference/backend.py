@@ -259,9 +259,8 @@ class BackendSession:
 
         An input that is larger than the probe gets more time in proportion.
         """
-        return min(
-            LATE_FACTOR * max(self._durations_s.copy()) + STALL_S, self._check_limit_s
-        ) * self._measure_scale(feed)
+        late_s = LATE_FACTOR * max(self._durations_s.copy()) + STALL_S
+        return min(late_s, self._check_limit_s) * self._measure_scale(feed)
 
     def _measure_scale(self, feed: Feed) -> float:
         assert self._probe
@@ -349,9 +348,8 @@ class BackendSession:
         began_at_s = time.perf_counter()
         inputs = dict(zip(self._manifest.input_names, feed.values(), strict=True))
         assert self._probe
-        max_bytes = (
-            REPLY_BYTES + BYTES_PER_VALUE * _count_values(self._probe.outputs)
-        ) * self._measure_scale(feed)
+        typical_bytes = REPLY_BYTES + BYTES_PER_VALUE * _count_values(self._probe.outputs)
+        max_bytes = typical_bytes * self._measure_scale(feed)
         outputs = connection.infer(
             inputs, limit_s, int(min(max_bytes, MAX_TENSOR_BYTES)), is_binary=self._is_binary
         )

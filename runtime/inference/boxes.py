@@ -118,9 +118,8 @@ def find_objects(
 
 def are_objects(tensors: Sequence[np.ndarray]) -> bool:
     """Whether the tensors of a message are one result of `find_objects`."""
-    return [(tensor.dtype.name, tensor.shape[1:]) for tensor in tensors] == [
-        ("float32", (6,))
-    ] and bool(np.isfinite(tensors[0]).all())
+    kinds = [(tensor.dtype.name, tensor.shape[1:]) for tensor in tensors]
+    return kinds == [("float32", (6,))] and bool(np.isfinite(tensors[0]).all())
 
 
 def match_objects(found: np.ndarray, expected: np.ndarray) -> float:

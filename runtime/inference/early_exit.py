@@ -38,8 +38,8 @@ NEVER = 0.0
 def compute_normalised_entropy(logits: np.ndarray) -> np.ndarray:
     """The entropy of the softmax of the logits, divided by ln C.
 
-    The logits are finite, with the shape [..., C] and C >= 2. The result is float64 [...] in [0,
-    1].
+    The logits are finite, with the shape [..., C] and C >= 2. The result is float64 [...] in
+    [0, 1].
     """
     shifted = np.asarray(logits, dtype=np.float64)
     shifted = shifted - shifted.max(axis=-1, keepdims=True)

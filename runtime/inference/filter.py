@@ -93,7 +93,7 @@ class StreamFilter(Generic[A]):
         self._config = config
         self._reference: FilterResult | None = None
         self.prediction: A | None = None
-        """The prediction to the last processed frame; None before the first."""
+        """The prediction for the last processed frame; None before the first."""
 
     def check(self, small: np.ndarray, at_s: float) -> FilterResult:
         """Check a frame by its grey thumbnail [side, side] (runtime/inference/thumbnails.py)."""
@@ -116,7 +116,7 @@ class StreamFilter(Generic[A]):
         return FilterResult(reason=reason, thumbnail=small, at_s=at_s)
 
     def record_response(self, result: FilterResult, prediction: A) -> None:
-        """Record the model's prediction to a frame.
+        """Record the model's prediction for a frame.
 
         Ignored if a later frame has a prediction already.
         """

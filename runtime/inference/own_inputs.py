@@ -3,7 +3,7 @@
 Images are normalised, and texts are decoded.
 
 A network's "own inputs" are the tensors that it takes as its user gave it, such as normalised
-floats or strings. A request carries a image as uint8 pixels, and a text as bytes. The engine
+floats or strings. A request carries an image as uint8 pixels, and a text as bytes. The engine
 (engine.py) converts these just before the network's first stage.
 
 A variant may have its own size and normalisation. A request's tensor is then restored to pixels,

@@ -52,7 +52,7 @@ class Kind(NamedTuple):
     """Smallest score of a correct prediction."""
 
     def is_right(self, prediction: Sequence[np.ndarray], reference: np.ndarray) -> bool:
-        """Whether a prediction's tensors are right.
+        """Whether a prediction's tensors are correct.
 
         `reference`: the summary of the expected prediction.
         """

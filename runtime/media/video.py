@@ -172,9 +172,7 @@ def _decode_packet(
 
 def _find_time_s(track: av.VideoStream, frame: av.VideoFrame, number: int) -> float:
     """A frame's timestamp. Without one, it follows from the frame's number and the frame rate."""
-    if frame.time is None:
-        return number / float(track.guessed_rate or 25)
-    return frame.time
+    return frame.time if frame.time is not None else number / float(track.guessed_rate or 25)
 
 
 def follow_frames(source: str, *, is_live: bool | None = None) -> Generator[VideoFrame]:

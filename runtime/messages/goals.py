@@ -1,7 +1,7 @@
 """The goals of a device's owner, and how well the device meets each.
 
-The owner sets `Goals`: a share of requests in time, and budgets for traffic and energy. A device
-turns the share in time and the budgets into prices (runtime/core/accounts.py). A price is an extra
+The owner sets `Goals`: a share of requests on time, and budgets for traffic and energy. A device
+turns the share on time and the budgets into prices (runtime/core/accounts.py). A price is an extra
 cost that its policy sees, and it rises while the device falls short of the goal. Its unit is the
 cost of one missed deadline.
 

@@ -181,7 +181,7 @@ class Tally(msgspec.Struct, frozen=True, kw_only=True, array_like=True):
     def __post_init__(self) -> None:
         if self.num_right > self.num_examples:
             raise ValueError(
-                f"expected at most {self.num_examples} right replies, got {self.num_right}"
+                f"expected at most {self.num_examples} correct predictions, got {self.num_right}"
             )
 
 

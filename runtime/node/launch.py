@@ -63,7 +63,7 @@ class RunningNodes:
         return {name: process.pid for name, process in self.processes.items()}
 
     def start(self, config: NodeConfig, upstream: str = "") -> None:
-        """Start one more node below the node `upstream`.
+        """Start one more node downstream of the node `upstream`.
 
         Its `other_edges` may be names. Raises SystemFailure.
         """
@@ -72,7 +72,7 @@ class RunningNodes:
         self.add(config, launch_node(config, self.directory, self._entry), upstream)
 
     def add(self, config: NodeConfig, process: Process, upstream: str) -> None:
-        """Register a running process as a node below the node `upstream`."""
+        """Register a running process as a node downstream of the node `upstream`."""
         self.processes[config.name] = process
         self.addresses[config.name] = str(process.ready["address"])
         self.upstreams[config.name] = upstream

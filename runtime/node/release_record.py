@@ -125,7 +125,7 @@ class ReleaseRecord:
     def update(self, at_s: float) -> None:
         """End a probation that the node has survived, and retry any write that has failed."""
         if at_s >= self._passes_at_s:
-            # The machine may have been mended, so a rollback may try the others again.
+            # The machine may have been fixed, so a rollback may try the others again.
             if self._on_probation:
                 self.content.deaths.clear()
             self._end_probation()

@@ -94,7 +94,7 @@ class VariantProfile(msgspec.Struct, frozen=True, kw_only=True):
     accuracy: dict[str, tuple[float, ...]]
     """split -> accuracy of each exit."""
     correct: dict[str, tuple[str, ...]]
-    """split -> one string per exit, with a character per example: 1 right, 0 wrong."""
+    """split -> one string per exit, with a character per example: 1 correct, 0 wrong."""
     leakage: tuple[float, ...]
     """Distance correlation between the raw input and the tensors of cut k, 0..S. 1 for cut 0.
 

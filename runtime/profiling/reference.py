@@ -64,7 +64,7 @@ def build_manifest_profile(manifest: Manifest) -> Profile:
     """The reference profile from the manifest alone, without codecs.
 
     A model without measured accuracies gets only the full variant. Its last exit counts as always
-    right, and the others as always wrong.
+    correct, and the others as always wrong.
     """
     names = [name for name, info in manifest.variants.items() if info.accuracy] or [
         manifest.full_variant
@@ -110,7 +110,7 @@ def _build_variant_profile(manifest: Manifest, variant: str) -> VariantProfile:
     only_last = (*(0.0 for _ in manifest.exit_ends[:-1]), 1.0)
     accuracy = {split: info.accuracy.get(split, only_last) for split in SPLITS}
 
-    # Placeholder predictions: at each exit, the first examples are right, as many as its accuracy
+    # Placeholder predictions: at each exit, the first examples are correct, as many as its accuracy
     # says.
     ranks = np.arange(NUM_UNKNOWN_PREDICTIONS) + 0.5
     return VariantProfile(
@@ -138,8 +138,8 @@ def build_reference_profile(
     This takes only seconds, because each lossy codec's loss of correct predictions is estimated,
     and not tested on every example.
     `is_for_experiments`: nodes on this host will get the model's own examples. Then every example
-    passes every codec at every cut, so that the simulators know which answers are right. That can
-    take minutes. Without data, lossy codecs count as always wrong.
+    passes every codec at every cut, so that the simulators know which predictions are correct. That
+    can take minutes. Without data, lossy codecs count as always wrong.
     Raises UnknownModel if the folder is damaged.
     """
     engine = Engine(model_dir)

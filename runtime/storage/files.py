@@ -272,9 +272,8 @@ def get_models_dir(cache: Path | None = None) -> Path:
 
 def get_log_dir() -> Path:
     """The folder of logs: $XDG_STATE_HOME/drlctl/logs, else ~/.local/state/drlctl/logs."""
-    return (
-        get_user_dir("XDG_STATE_HOME", "~/.local/state") or make_private_temporary_dir()
-    ) / "logs"
+    state_dir = get_user_dir("XDG_STATE_HOME", "~/.local/state") or make_private_temporary_dir()
+    return state_dir / "logs"
 
 
 def get_user_dir(variable: str, default: str) -> Path | None:

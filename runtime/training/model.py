@@ -11,7 +11,7 @@ of its factory.
 2. Run an example, to find the outputs that are logits and the layers (heads) that compute them.
 3. Build the network as a node will, with heads for the job's classes, and copy the served weights
    into it.
-4. Check that such a copy gives the served answers, and that a training step works.
+4. Check that such a copy gives the served predictions, and that a training step works.
 5. Flatten the weights. Record sizes, a digest of the layout and a probe in `ModelFacts`, with which
    nodes check their own network.
 """
@@ -211,8 +211,8 @@ def _check_trainable(spec: ModelSpec, prediction_type: str) -> None:
         )
     if prediction_type != CLASS:
         raise InvalidModel(
-            f"a job trains classifiers, and the reply of {spec.name} is {prediction_type!r}; if it"
-            " is one, add it with --prediction-type class"
+            f"a job trains classifiers, and the prediction of {spec.name} is"
+            f" {prediction_type!r}; if it is one, add it with --prediction-type class"
         )
     if spec.reading.is_binary:
         raise InvalidModel(

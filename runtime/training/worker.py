@@ -224,9 +224,8 @@ class TrainingWorker(JobThread[TrainingTask, TrainingResult]):
         # A node that only averages needs no torch: an aggregating edge, and any server if the
         # clients have their own data.
         if task.role == "aggregator" or (task.job.data.is_own and task.role != "client"):
-            return importlib.import_module("drlctl.runtime.training.averaging").make_server_trainer(
-                task
-            ), ""
+            averaging = importlib.import_module("drlctl.runtime.training.averaging")
+            return averaging.make_server_trainer(task), ""
 
         import_for_good("torch")
         trainers = importlib.import_module("drlctl.runtime.training.trainers")

@@ -90,9 +90,8 @@ class Gatekeeper:
 
     def _log_refusal(self, address: bytes, credentials: list[bytes]) -> None:
         """Log a refusal once per address and key, because clients retry several times a second."""
-        if (refused := (address, *credentials)) not in self._refused and len(
-            self._refused
-        ) < MAX_LOGGED:
+        refused = (address, *credentials)
+        if refused not in self._refused and len(self._refused) < MAX_LOGGED:
             self._refused.add(refused)
             log.warning(
                 "refused a connection from %s, because its key is not allowed here",

@@ -177,9 +177,8 @@ class Announcer(_Multicast):
     def _hosts(self) -> list[str]:
         if not ipaddress.ip_address(self._host).is_unspecified:
             return [self._host]
-        return [
-            host for host in list_own_hosts() if not ipaddress.ip_address(host).is_loopback
-        ] or [LOOPBACK]
+        outward = [host for host in list_own_hosts() if not ipaddress.ip_address(host).is_loopback]
+        return outward or [LOOPBACK]
 
     def _active(
         self, mdns: Zeroconf, hosts: list[str]

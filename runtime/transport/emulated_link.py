@@ -61,9 +61,8 @@ def draw_rates(
         rates = draw_trace(config, seed, link, direction)
     total_bytes = float(rates.sum()) * GRID_S
     early = max(float(rates[0]), LEAST_EARLY_SHARE * total_bytes / (len(rates) * GRID_S))
-    return RateTrace(
-        zero_s, total_bytes, early, zlib.crc32(f"{seed} {link} {direction}".encode())
-    ), rates
+    salt = zlib.crc32(f"{seed} {link} {direction}".encode())
+    return RateTrace(zero_s, total_bytes, early, salt), rates
 
 
 @dataclass(slots=True)

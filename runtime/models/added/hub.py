@@ -192,9 +192,8 @@ def _list_files(repository: str, revision: str | None, target: str) -> tuple[set
     """
     try:
         with _use_hub(target) as hub:
-            return {
-                file.rfilename for file in hub.model_info(repository, revision=revision).siblings
-            }, revision
+            siblings = hub.model_info(repository, revision=revision).siblings
+            return {file.rfilename for file in siblings}, revision
     except PeerLost as lost:
         # By default, the cache would need all files of the repository.
         needed = [CONFIG, PREPROCESSOR]
@@ -208,9 +207,8 @@ def _list_files(repository: str, revision: str | None, target: str) -> tuple[set
             raise lost from lost.__cause__
 
     log.warning("the hub does not respond, so the files of %s come from its cache", target)
-    return {
-        path.relative_to(snapshot).as_posix() for path in snapshot.rglob("*") if path.is_file()
-    }, snapshot.name
+    paths = [path for path in snapshot.rglob("*") if path.is_file()]
+    return {path.relative_to(snapshot).as_posix() for path in paths}, snapshot.name
 
 
 def _choose_graph(target: str, path: str | None, graphs: list[str]) -> str:

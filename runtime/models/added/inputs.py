@@ -189,9 +189,8 @@ def infer_pixels_input(
     _, *sides = options.shape or own.shape or (None,) * 4
     channels, height, width = (sides[2], *sides[:2]) if is_channels_last(own) else sides
     default = size or (IMAGE_SIDE, IMAGE_SIDE)
-    return TensorSpec(
-        shape=(1, channels or 3, height or default[0], width or default[1]), dtype="uint8"
-    ), bool(height and width)
+    pixels_shape = (1, channels or 3, height or default[0], width or default[1])
+    return TensorSpec(shape=pixels_shape, dtype="uint8"), bool(height and width)
 
 
 def assume_preprocessing(known: Settings, channels: int) -> list[Source]:

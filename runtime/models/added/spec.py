@@ -294,7 +294,7 @@ def _find_network(target: str, options: ModelOptions) -> _Network:
     return _Network([], factory=target)
 
 
-def _read_onnx_network(path: Path, folder: Path | None, options: ModelOptions) -> _Network:
+def _read_onnx_network(path: Path, folder: Path, options: ModelOptions) -> _Network:
     """Read an ONNX file, with the settings that are published in it and in `folder`."""
     if options.weights:
         raise InvalidConfig("--weights is for a factory; an ONNX file contains its weights")

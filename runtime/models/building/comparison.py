@@ -1,6 +1,6 @@
 """Checks that cutting a model between machines does not change its predictions.
 
-The untouched model is the network before any cut or conversion, and a `Case` has its prediction to
+The untouched model is the network before any cut or conversion, and a `Case` has its prediction for
 one request. Cut k is the boundary after k stages of the built model. `compare` runs each case as
 nodes would: without a cut, in two pieces at every cut, and in three at pairs of cuts. It returns
 the largest difference from the expected prediction for each cut. checked_variants.py decides which

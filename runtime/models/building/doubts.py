@@ -21,7 +21,7 @@ This many logits are hardly ever all between 0 and 1.
 def list_doubts(manifest: Manifest, scores: np.ndarray, labels: np.ndarray | None) -> list[str]:
     """Warnings about the untouched model's scores [N, C].
 
-    `labels`: the right classes [N], if the data have them.
+    `labels`: the correct classes [N], if the data have them.
     """
     found = []
     assumes_logits = manifest.reading.scores == LOGITS and manifest.origins.get("scores") == ASSUMED

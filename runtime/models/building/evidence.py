@@ -8,7 +8,7 @@ measured on the full variant only. No other combination is ever offered.
 A summary is the compact form of a prediction, such as a class or a list of objects
 (runtime/inference/quality.py).
 
-A blind variant, such as a detector that was calibrated on empty roads, is right on every empty
+A blind variant, such as a detector that was calibrated on empty roads, is correct on every empty
 frame. So agreement on the background does not count, but disagreement does. The background is the
 empty predictions, and one that most of the examples share.
 """
@@ -81,7 +81,7 @@ class GradedExample(NamedTuple):
 def grade_example(engine: Engine, examples: Examples, index: int) -> GradedExample:
     """Run each exit of each variant once.
 
-    Without a label, a prediction is right if it agrees with the full model's.
+    Without a label, a prediction is correct if it agrees with the full model's.
     """
     manifest = engine.manifest
     reading = manifest.reading

@@ -295,9 +295,8 @@ def _fit_head(features: np.ndarray, scores: np.ndarray) -> _Head:
     def compute_loss(flat: np.ndarray) -> tuple[float, np.ndarray]:
         logs = log_softmax(scaled @ flat.astype(np.float32).reshape(-1, len(seen)), axis=1)
         gradient = scaled.T @ (np.exp(logs) - targets) / len(labels)
-        return DECAY * flat @ flat - (logs * targets).sum() / len(
-            labels
-        ), 2 * DECAY * flat + gradient.ravel()
+        loss = DECAY * flat @ flat - (logs * targets).sum() / len(labels)
+        return loss, 2 * DECAY * flat + gradient.ravel()
 
     start = np.zeros(scaled.shape[1] * len(seen))
     fitted = minimize(

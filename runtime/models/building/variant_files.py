@@ -62,9 +62,9 @@ def write_segments(
         thin.list_segments(), key=lambda segment: segment[1] - segment[0]
     ):
         key = name_segment(start, stop, exit)
-        parts = [name_segment(stage, stage + 1) for stage in range(start, stop)] + [
-            name_segment(stop, stop, exit)
-        ] * (exit is not None)
+        parts = [name_segment(stage, stage + 1) for stage in range(start, stop)]
+        if exit is not None:
+            parts.append(name_segment(stop, stop, exit))
         tried = base.segments if base else segments
         is_tried = all(part in tried and tried[part].any_batch for part in parts)
         segment, reasons[key] = enable_batches(

@@ -167,7 +167,7 @@ def export_graph(
 
 
 def check_outputs(network: nn.Module, example: Example) -> Any:
-    """The network's prediction to the example.
+    """The network's prediction for the example.
 
     Raises InvalidModel if it fails, or if the prediction has no tensors.
     """

@@ -67,8 +67,8 @@ def train_network(
     the channels-last memory format.
 
     Args:
-        whole: The network. It takes uint8 [N, C, H, W], and returns a list of logits [N,
-            num_classes], one per exit.
+        whole: The network. It takes uint8 [N, C, H, W], and returns a list of logits
+            [N, num_classes], one per exit.
         train: The training examples.
         spec: The hyperparameters.
         exit_weights: The weights of the exits' losses, by default 1.

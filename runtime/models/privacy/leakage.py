@@ -65,8 +65,8 @@ def measure_privacy(
 ) -> tuple[CutPrivacy, ...]:
     """Train and evaluate an attacker for every cut 0..S of a variant.
 
-    The attacker trains on its `own` images, and is evaluated on `unseen` ones. Both are uint8 [N,
-    1, C, H, W], and disjoint. At cut 0 the device sends the image itself. For thumbnails, the
+    The attacker trains on its `own` images, and is evaluated on `unseen` ones. Both are uint8
+    [N, 1, C, H, W], and disjoint. At cut 0 the device sends the image itself. For thumbnails, the
     values of large feature maps are averaged too, to maps of at most THUMBNAIL a side.
 
     Raises InvalidInput if the inputs are not images.

@@ -67,11 +67,11 @@ class Streams:
         return result
 
     def answer(self, name: StreamName) -> Response | None:
-        """The prediction to the last processed frame; None if there is none."""
+        """The prediction for the last processed frame; None if there is none."""
         return self._get_filter(name).prediction
 
     def record_response(self, name: StreamName, result: FilterResult, prediction: Response) -> None:
-        """Record the prediction to a frame, `result` being that of `check`."""
+        """Record the prediction for a frame, `result` being that of `check`."""
         stream = self._get_filter(name)
         self._output_bytes -= _count_kept_bytes(stream)
         stream.record_response(result, prediction)

@@ -12,7 +12,7 @@ measurements of a time or an energy are averaged.
     runs       a time for each range of blocks that was measured in one go (`together`). The tier
                can run only these ranges
 
-A table has only the accuracy of each exit. `make_predictions` invents the right and wrong
+A table has only the accuracy of each exit. `make_predictions` invents the correct and wrong
 predictions to single inputs that a profile needs.
 """
 
@@ -54,7 +54,7 @@ It has no effect, because scenarios for tables must have links of their own.
 def build_table_profile(tables: Sequence[TableConfig]) -> Profile:
     """The profile with the measurements of one model in one or several tables.
 
-    Without an accuracy, all predictions are right. Leakage is unknown, so everything that is sent
+    Without an accuracy, all predictions are correct. Leakage is unknown, so everything that is sent
     counts as the raw input. Heads of exits cost nothing of their own. Raises InvalidTable with the
     line and the column, or with what is missing.
     """

@@ -249,11 +249,11 @@ def _read_portend_bytes(path: Path, model: str) -> list[int]:
 def _read_portend_exits(path: Path, config: TableConfig) -> dict[int, ExitShares]:
     """Block -> the predictions of its exit, on the validation split.
 
-    The table has the confident predictions of each exit alone. So exits are assumed to be right
+    The table has the confident predictions of each exit alone. So exits are assumed to be correct
     where the exits before them were.
     """
     rows = read_rows(path, {"model": config.model, "split": "validation"})
-    # (block, threshold) -> (inputs that leave at its exit, those of them that are right).
+    # (block, threshold) -> (inputs that leave at its exit, those of them that are correct).
     counts = {}
     for row in rows:
         block = int(

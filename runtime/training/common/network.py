@@ -64,7 +64,7 @@ def make_job_network(job: FitJob) -> nn.Module:
     if facts.probe and not is_same_reply(probe_network(network, facts.input), facts.probe):
         raise InvalidModel(
             f"{job.network.factory} has the same layers here as on the trainer's host, but gives"
-            " other replies; copy its code from there"
+            " other predictions; copy its code from there"
         )
     return network
 
@@ -168,8 +168,8 @@ def return_logits(network: nn.Module, facts: ModelFacts) -> nn.Module:
     Returns the network.
     """
 
-    def convert(_module: nn.Module, _inputs: object, reply: Any) -> list[torch.Tensor]:
-        tensors = list(name_tensors(reply).values())
+    def convert(_module: nn.Module, _inputs: object, output: Any) -> list[torch.Tensor]:
+        tensors = list(name_tensors(output).values())
         exits = [tensors[place] for place in facts.outputs]
         if facts.has_softmax:
             return [scores.clamp(min=LEAST_PROBABILITY).log() for scores in exits]
@@ -227,9 +227,9 @@ def count_outcomes(
 ) -> np.ndarray:
     """Compare two versions by their logits [N, C]. Returns int64 [C, 4], a row for each class.
 
-    The columns count the examples that get the right reply from: neither version, only the new one,
-    only the old one, both. The old version never answers with one of `new_classes`. Their logits
-    come from random weights.
+    The columns count the examples that get a correct prediction from: neither version, only the new
+    one, only the old one, both. The old version never answers with one of `new_classes`. Their
+    logits come from random weights.
     """
     old = old.clone()
     old[:, new_classes] = -math.inf
@@ -239,7 +239,7 @@ def count_outcomes(
 
 
 def _find_right(logits: torch.Tensor, labels: np.ndarray) -> np.ndarray:
-    """Which answers are right, bool [N]. A reply whose logit is not finite is wrong."""
+    """Which predictions are correct, bool [N]. One whose logit is not finite is wrong."""
     highest, replies = logits.max(dim=1)
     return np.asarray(highest.isfinite().numpy() & (replies.numpy() == labels))
 

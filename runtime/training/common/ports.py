@@ -3,7 +3,7 @@
 Nodes form a tree: `up` leads towards the cloud, and `down` towards the devices. A session is the
 connection of the command that runs a job. The methods do no I/O. They append `Send` instructions to
 `out`, which the node carries out. A message with tensors is a transfer: its `request_id` is set
-here, and the node above acknowledges it.
+here, and the upstream node acknowledges it.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ TRANSFER_BASE = NUM_REQUEST_IDS
 
 
 class Ports:
-    """A node's connections to the node above and the downstream nodes."""
+    """A node's connections to the upstream node and the downstream nodes."""
 
     def __init__(
         self,

@@ -1,7 +1,7 @@
 """Finds out whether two hosts have the same code for a network, without sending code or weights.
 
 Both hosts give the network the same synthetic weights and the same synthetic example, and its
-replies are compared.
+outputs are compared.
 """
 
 from __future__ import annotations

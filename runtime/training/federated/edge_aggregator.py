@@ -73,9 +73,8 @@ async def _run_edge_rounds(cohort: Cohort, order: Round, call: Invocation) -> Pa
                 raise RoundFailed(f"{num_failed} rounds of its devices failed: {exc}") from exc
         else:
             measured.append(attempt.measure())
-            left_out |= {
-                name: SILENT for name in attempt.drawn if name not in attempt.updates
-            } | attempt.left_out
+            silent = {name: SILENT for name in attempt.drawn if name not in attempt.updates}
+            left_out |= silent | attempt.left_out
 
     num_examples = sum(update.header.num_examples for update in attempt.weigh_updates())
     header = UpdateHeader(

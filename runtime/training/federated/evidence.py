@@ -1,6 +1,6 @@
 """The statistics that compare two versions of a model on the same held-out examples.
 
-Outcomes are arrays [..., 4] that count the examples which get the right prediction from: neither
+Outcomes are arrays [..., 4] that count the examples which get a correct prediction from: neither
 version, only the new one (gained), only the old one (lost), both (kept).
 
 The counts of each client for each class may not fit into a record. So the job's server keeps only

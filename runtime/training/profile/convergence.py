@@ -133,9 +133,8 @@ class ConvergenceModel(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown
         """Useful steps and excess loss after one more round. All arrays are [n]."""
         kept = np.exp(-taus / self.excess_steps)
         floor = self.excess * (taus / REFERENCE_TAU) ** self.excess_power
-        return useful_steps + taus / (
-            1 + (taus / self.half_tau) ** self.saturation
-        ), kept * excess + (1 - kept) * floor
+        gained_steps = taus / (1 + (taus / self.half_tau) ** self.saturation)
+        return useful_steps + gained_steps, kept * excess + (1 - kept) * floor
 
     def predict_loss(self, useful_steps: Array, excess: Array) -> Array:
         """Expected loss of the global weights."""

@@ -66,8 +66,8 @@ def count_masked(job: FitJob, num_parameters: int, num_trained: int) -> tuple[in
     The parts are the outcomes of the classes, the trained weights, and the digits of running
     statistics.
 
-    A class has four outcomes. They count its examples by whether the model is right before the job,
-    and whether it is after the job.
+    A class has four outcomes. They count its examples by whether the model is correct before the
+    job, and whether it is after the job.
     """
     return 4 * len(job.data.classes), num_trained, len(PLACES) * (num_parameters - num_trained)
 

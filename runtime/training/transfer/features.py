@@ -35,9 +35,9 @@ def find_separable_head(job: FitJob, network: nn.Module, examples: Examples) -> 
 
     # Try one example: the network must have one exit, call the head once, and return the head's
     # output unchanged.
-    reply, inputs = _run(network, head, examples.array[:1, 0])
+    outputs, inputs = _run(network, head, examples.array[:1, 0])
     with torch.no_grad():
-        if len(reply) == len(inputs) == 1 and torch.equal(head(inputs[0]), reply[0]):
+        if len(outputs) == len(inputs) == 1 and torch.equal(head(inputs[0]), outputs[0]):
             return head
         return None
 
