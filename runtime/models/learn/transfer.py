@@ -69,10 +69,9 @@ def make_resized_layer(old: nn.Module, num_outputs: int, *, has_bias: bool = Tru
     if isinstance(old, nn.Linear):
         return nn.Linear(old.in_features, num_outputs, bias=has_bias)
     assert isinstance(old, nn.Conv2d)
-    # torch's own.
-    return nn.Conv2d(
-        old.in_channels, num_outputs, old.kernel_size, old.stride, old.padding, bias=has_bias
-    )  # type: ignore[arg-type]
+    # torch's own annotations of these attributes do not fit its constructor.
+    geometry = (old.kernel_size, old.stride, old.padding)
+    return nn.Conv2d(old.in_channels, num_outputs, *geometry, bias=has_bias)  # type: ignore[arg-type]
 
 
 def mark_new(layer: nn.Module) -> nn.Module:
