@@ -1,5 +1,7 @@
 """The log of a process on standard error: text for people, or one JSON object per line.
 
+The same record in both formats:
+
     2026-03-02 09:14:07,120 WARNING drlctl.state: lost the upstream node tier=edge after_s=0.33
 
     {"at":"2026-03-02T09:14:07.120Z","level":"warning","logger":"drlctl.state",

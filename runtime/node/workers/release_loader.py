@@ -459,7 +459,7 @@ class ReleaseLoader(JobThread[Job, ReleaseLoaded]):
     ) -> tuple[RequestLimits, bool]:
         """The limits in a release's site configuration, and whether the node must restart for it.
 
-        A node that is still starting raises OtherConfiguration in place of a restart.
+        A node that is still starting may raise OtherConfiguration in place of a restart.
         """
         if not self._configurator:
             return DEFAULT_LIMITS, False
