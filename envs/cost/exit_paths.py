@@ -197,7 +197,7 @@ def _estimate_tier_s(
     for tier, codec_s in enumerate(_estimate_codec_s(profile, decision, bounds, split)):
         num_stages = bounds[tier + 1] - bounds[tier]
         seconds[tier] *= profile.find_parts_factor(
-            TIERS[tier], decision.variant, num_stages, decision.early_exit
+            TIERS[tier], decision.variant, num_stages, has_early_exits=decision.early_exit
         )
         seconds[tier] += codec_s
     return seconds

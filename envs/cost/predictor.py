@@ -268,7 +268,7 @@ class Predictor:
         self._computing_joules = joules_per_s * device_s[:, :, None]
         """[2, V, 1] the device's compute energy: for a file of mean size, and per further byte."""
         self._joules_per_byte = estimate_request_joules(
-            cost_model.compute_power, cost_model.radio_power, 0.0, 1.0, 0.0, 0.0
+            cost_model.compute_power, cost_model.radio_power, 0.0, 1.0, 0.0, received_bytes=0.0
         )
 
         # For the cost.
@@ -692,14 +692,14 @@ class _FileEffects:
         device = cost_model.compute_power, cost_model.radio_power
         nothing = np.zeros(cost_model.num_exit_paths)
         decoding_joules = [
-            estimate_request_joules(*device, decoding_s, nothing, nothing, nothing)
+            estimate_request_joules(*device, decoding_s, nothing, nothing, received_bytes=nothing)
             for decoding_s in (cost_model.decoding_s["device_s"], change["device_s"])
         ]
         self.decoding_joules = np.transpose(decoding_joules)
         """[V, 2] the device's decoding energy: for a file of mean size, and per further byte."""
 
         joules: Any = estimate_request_joules(
-            *device, change["device_s"], change["uplink_bytes"], nothing, nothing
+            *device, change["device_s"], change["uplink_bytes"], nothing, received_bytes=nothing
         )
         effects = {
             "energy_joules": joules,
@@ -770,7 +770,9 @@ def build_expected_quantities(cost_model: CostModel) -> ExpectedQuantities:
     else:
         device = cost_model.compute_power, cost_model.radio_power
         device_s = build_constant("device_s")
-        joules = estimate_request_joules(*device, device_s, uplink_bytes, sending, received_bytes)
+        joules = estimate_request_joules(
+            *device, device_s, uplink_bytes, sending, received_bytes=received_bytes
+        )
         joules = joules + extra_joules
 
     every = np.ones((cost_model.num_exit_paths, 1))

@@ -1,9 +1,10 @@
 """Segments: the parts of a model that a node loads and runs.
 
 A model is cut into consecutive stages. An exit is a point at which it can answer, and its head is
-the layers that give that answer. A variant is a form of the model, such as fp32 or int8. A graph is
-the ONNX file of a segment. The graphs of a variant share one file of large weights. A node may run
-a segment as a chain of single stages, and `list_sessions` names the graphs that it then needs.
+the layers that give that prediction. A variant is a form of the model, such as fp32 or int8. A
+graph is the ONNX file of a segment. The graphs of a variant share one file of large weights. A node
+may run a segment as a chain of single stages, and `list_sessions` names the graphs that it then
+needs.
 """
 
 from __future__ import annotations
@@ -27,8 +28,9 @@ class Segment(msgspec.Struct, frozen=True, kw_only=True):
 
 
 def list_files(manifest: Manifest, tier: Tier, absent: Container[str] = ()) -> list[StoredFile]:
-    """The files that a tier needs for all variants but the absent ones, each once: graphs, and the
-    weights that they use.
+    """The graphs and weights that a tier needs for all variants but the absent ones.
+
+    Each file is listed once.
     """
     files: dict[str, StoredFile] = {}
     for info in (info for name, info in manifest.variants.items() if name not in absent):

@@ -27,7 +27,7 @@ SPINNER = Path(__file__).with_name("spin.py")
 
 
 @contextlib.contextmanager
-def keep_host_awake(wanted: bool | None = None) -> Iterator[bool]:
+def keep_host_awake(*, wanted: bool | None = None) -> Iterator[bool]:
     """Keep the processors busy during the block. Yields whether they are.
 
     With `wanted` None, `should_keep_awake` decides. Does nothing on systems without the scheduling
@@ -50,9 +50,7 @@ def keep_host_awake(wanted: bool | None = None) -> Iterator[bool]:
 
 
 def should_keep_awake(system: Path = SYSTEM) -> bool:
-    """Whether this is a virtual machine without a quota of processor time, which busy processors
-    would use up.
-    """
+    """Whether this is a virtual machine without a CPU quota, which busy CPUs would use up."""
     try:
         flags = (system / "proc/cpuinfo").read_text(encoding="utf-8")
     except OSError:

@@ -1,4 +1,4 @@
-"""Steal time: the share of processor time that the hypervisor gave to other machines."""
+"""Steal time: the share of CPU time that the hypervisor gave to other machines."""
 
 from __future__ import annotations
 
@@ -12,13 +12,9 @@ DISTURBING_STEAL = 0.03
 The value is chosen, not measured.
 """
 LONG_S = 20.0
-"""A disturbed measurement that took at least this long is not repeated, because that would take
-minutes.
-"""
+"""The duration from which a disturbed measurement is not repeated, as that would take minutes."""
 LEAST_S = 0.5
-"""Processor seconds below which no share is computed, because systems count in hundredths of
-seconds.
-"""
+"""The CPU time below which no share is computed, because systems count in hundredths of seconds."""
 STATES = ("user", "nice", "system", "idle", "iowait", "irq", "softirq", "steal")
 
 
@@ -29,7 +25,7 @@ class StealMeter:
         self._before = psutil.cpu_times()
 
     def fraction(self) -> float | None:
-        """Share of steal time in all processor time; None if it cannot be measured."""
+        """Share of steal time in all CPU time; None if it cannot be measured."""
         return compute_stolen_fraction(self._before, psutil.cpu_times())
 
 

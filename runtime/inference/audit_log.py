@@ -22,8 +22,10 @@ Five disagreements in a row reach it if the build measured 95 %, and 15 if it me
 MAX_EXPECTED = 0.95
 """No higher agreement is expected, because the build has only about a hundred examples."""
 WITHDRAWN_S = 3600.0
-"""Afterwards a choice is on probation: it is audited often, and unless audits agree first, one
-disagreement withdraws it again.
+"""How long a lossy choice stays withdrawn.
+
+Afterwards it is on probation. It is audited often, and unless audits agree first, one disagreement
+withdraws it again.
 """
 
 
@@ -57,9 +59,9 @@ class AuditLog:
 
         expected = min(expected, MAX_EXPECTED)
         collapsed = expected / 2
-        log_likelihood_ratio = credit * math.log(collapsed / expected) + (1 - credit) * math.log(
-            (1 - collapsed) / (1 - expected)
-        )
+        if_agreed = math.log(collapsed / expected)
+        if_disagreed = math.log((1 - collapsed) / (1 - expected))
+        log_likelihood_ratio = credit * if_agreed + (1 - credit) * if_disagreed
         self.suspicion = min(max(0.0, self.suspicion + log_likelihood_ratio), ALARM)
         if self.suspicion == ALARM:
             self.withdrawn_s = WITHDRAWN_S

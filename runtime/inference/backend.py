@@ -44,8 +44,9 @@ log = logging.getLogger(__name__)
 CHECK_LIMIT_S = 3.0
 """The time limit of a request during a check is the model's reference time plus this."""
 LATE_FACTOR, STALL_S = 4.0, 0.25
-"""A response is late after `LATE_FACTOR` times the longest recent duration, plus `STALL_S` for a
-pause of the host.
+"""The time after which a response is late.
+
+That is `LATE_FACTOR` times the longest recent duration, plus `STALL_S` for a pause of the host.
 """
 PROBATION_CHECKS = 300
 """Clean checks that end a quarantine.
@@ -111,8 +112,9 @@ class BackendSession:
 
     @property
     def provider(self) -> str:
-        """The name of the provider that computes now: the backend, or the local session's while the
-        server is not in use.
+        """The name of the provider that currently computes.
+
+        It is the backend, or the local session's provider while the server is not in use.
         """
         if self.fallback:
             return self._local.provider
@@ -257,9 +259,8 @@ class BackendSession:
 
         An input that is larger than the probe gets more time in proportion.
         """
-        return min(
-            LATE_FACTOR * max(self._durations_s.copy()) + STALL_S, self._check_limit_s
-        ) * self._measure_scale(feed)
+        late_s = LATE_FACTOR * max(self._durations_s.copy()) + STALL_S
+        return min(late_s, self._check_limit_s) * self._measure_scale(feed)
 
     def _measure_scale(self, feed: Feed) -> float:
         assert self._probe
@@ -286,15 +287,15 @@ class BackendSession:
                 return None
             raise
 
-        if self._describe(outputs, has_probe_shapes) != self._describe(
-            self._probe.outputs, has_probe_shapes
-        ) or not _are_finite(outputs):
+        found = self._describe(outputs, has_probe_shapes=has_probe_shapes)
+        expected = self._describe(self._probe.outputs, has_probe_shapes=has_probe_shapes)
+        if found != expected or not _are_finite(outputs):
             raise BackendError(
                 "its outputs have the wrong type or shape, or are not finite", HTTPStatus.OK
             )
         return outputs
 
-    def _describe(self, outputs: list[np.ndarray], has_probe_shapes: bool) -> list[object]:
+    def _describe(self, outputs: list[np.ndarray], *, has_probe_shapes: bool) -> list[object]:
         """The types and shapes of outputs, to compare with the probe's.
 
         Where shapes may differ, only their dimensions are counted.
@@ -347,9 +348,8 @@ class BackendSession:
         began_at_s = time.perf_counter()
         inputs = dict(zip(self._manifest.input_names, feed.values(), strict=True))
         assert self._probe
-        max_bytes = (
-            REPLY_BYTES + BYTES_PER_VALUE * _count_values(self._probe.outputs)
-        ) * self._measure_scale(feed)
+        typical_bytes = REPLY_BYTES + BYTES_PER_VALUE * _count_values(self._probe.outputs)
+        max_bytes = typical_bytes * self._measure_scale(feed)
         outputs = connection.infer(
             inputs, limit_s, int(min(max_bytes, MAX_TENSOR_BYTES)), is_binary=self._is_binary
         )

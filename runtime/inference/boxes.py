@@ -1,5 +1,6 @@
-"""Reads the objects from a detector's outputs (`find_objects`), and scores them against expected
-ones (`match_objects`).
+"""Reads the objects from a detector's outputs, and scores them against expected ones.
+
+The entry points are `find_objects` and `match_objects`.
 
 An object is a row x1, y1, x2, y2, class, confidence, with corners in pixels of the network's input.
 Outputs do not show their layout, so a model names it. To add a layout, add an entry to `LAYOUTS`. N
@@ -29,8 +30,9 @@ ANCHORS = np.array(
 """YOLOv7's widths and heights at each scale. Source: its cfg/deploy/yolov7.yaml."""
 
 SIZE_INPUT = "orig_target_sizes"
-"""The second input of D-FINE and RT-DETR, int64 [1, 2]: the width and height to which they scale
-their boxes.
+"""The name of the second input of D-FINE and RT-DETR.
+
+It is int64 [1, 2], and holds the width and height to which they scale their boxes.
 """
 UNUSED_ROW = -1.0
 """The confidence with which some detectors fill their list of objects."""
@@ -116,9 +118,8 @@ def find_objects(
 
 def are_objects(tensors: Sequence[np.ndarray]) -> bool:
     """Whether the tensors of a message are one result of `find_objects`."""
-    return [(tensor.dtype.name, tensor.shape[1:]) for tensor in tensors] == [
-        ("float32", (6,))
-    ] and bool(np.isfinite(tensors[0]).all())
+    kinds = [(tensor.dtype.name, tensor.shape[1:]) for tensor in tensors]
+    return kinds == [("float32", (6,))] and bool(np.isfinite(tensors[0]).all())
 
 
 def match_objects(found: np.ndarray, expected: np.ndarray) -> float:
@@ -141,10 +142,9 @@ def match_objects(found: np.ndarray, expected: np.ndarray) -> float:
 
 
 def drop_duplicates(found: np.ndarray, max_overlap: float) -> np.ndarray:
-    """Greedy non-maximum suppression within each class, of objects [N, 6] with the most likely
-    first.
+    """Apply greedy non-maximum suppression within each class.
 
-    Further columns stay.
+    `found` holds the objects, [N, 6], with the most likely first. Any further columns are kept.
     """
     kept = [found[:0]]
     while len(found):
@@ -311,69 +311,79 @@ LAYOUTS = {
         "[1, 4 + K, N]: centre and size in pixels, then probabilities",
         (),
         _read_yolov8,
-        True,
-        (-2, 4),
+        has_duplicates=True,
+        classes=(-2, 4),
     ),
     "yolov8-rows": Layout(
-        "[1, N, 4 + K] with the same values", (), _read_yolov8_rows, True, (-1, 4)
+        "[1, N, 4 + K] with the same values",
+        (),
+        _read_yolov8_rows,
+        has_duplicates=True,
+        classes=(-1, 4),
     ),
     "yolov5": Layout(
         "[1, N, 5 + K]: centre and size in pixels, the probability of any object, then"
         " probabilities",
         (),
         _read_yolov5,
-        True,
-        (-1, 5),
+        has_duplicates=True,
+        classes=(-1, 5),
     ),
     "yolox": Layout(
         "[1, N, 5 + K] as yolov5, but relative to the cells of a grid",
         (),
         _read_yolox,
-        True,
-        (-1, 5),
+        has_duplicates=True,
+        classes=(-1, 5),
     ),
     "yolov7": Layout(
         "three grids [1, 3 (5 + K), H, W] after a sigmoid, the finest first",
         (),
         _read_yolov7,
-        True,
+        has_duplicates=True,
         num_unnamed=3,
     ),
     "yolo-nas": Layout(
         "[N, 7]: number of the image, corners in pixels, probability and class",
         (),
         _read_yolo_nas,
-        False,
+        has_duplicates=False,
     ),
-    "rows": Layout("[1, N, 6]: corners in pixels, probability and class", (), _read_rows, False),
+    "rows": Layout(
+        "[1, N, 6]: corners in pixels, probability and class", (), _read_rows, has_duplicates=False
+    ),
     "detr": Layout(
         "logits [1, N, K + 1], the last for no object, and pred_boxes [1, N, 4]",
         _DETR_OUTPUTS,
         _read_detr,
-        False,
-        (-1, 1),
+        has_duplicates=False,
+        classes=(-1, 1),
     ),
     "rt-detr": Layout(
-        "logits [1, N, K] and pred_boxes [1, N, 4]", _DETR_OUTPUTS, _read_rt_detr, False, (-1, 0)
+        "logits [1, N, K] and pred_boxes [1, N, 4]",
+        _DETR_OUTPUTS,
+        _read_rt_detr,
+        has_duplicates=False,
+        classes=(-1, 0),
     ),
     "ssd": Layout(
         "scores [1, N, 1 + K], the first for the background, and boxes [1, N, 4]",
         (("scores",), ("boxes",)),
         _read_ssd,
-        True,
-        (-1, 0),
+        has_duplicates=True,
+        classes=(-1, 0),
     ),
     "tensorflow": Layout(
         "detection_boxes [1, N, 4], detection_classes [1, N] and detection_scores [1, N]",
         (("detection_boxes",), ("detection_classes",), ("detection_scores",)),
         _read_tensorflow,
-        False,
+        has_duplicates=False,
     ),
     "torchvision": Layout(
         "boxes [N, 4] in pixels, labels [N] and scores [N]",
         (("boxes",), ("labels",), ("scores",)),
         _read_torchvision,
-        False,
+        has_duplicates=False,
     ),
 }
 """Layouts by name.

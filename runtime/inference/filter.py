@@ -2,8 +2,8 @@
 
     first       no earlier frame, or the time has gone back             process
     stale       the last processed frame is too old                     process
-    unchanged   the difference to the last processed frame is below
-                the threshold: its prediction applies                       skip
+    unchanged   the difference to the last processed frame is below     skip
+                the threshold, so its prediction applies
     changed     else                                                    process
 
 Frames are compared with the last *processed* frame, so that slow changes accumulate until they
@@ -38,8 +38,9 @@ class FilterConfig(Config, kw_only=True):
     """Conditions for skipping a frame. By default no frame is skipped."""
 
     threshold: NotNegative = 0.0
-    """A frame is skipped if it differs from the last processed one by less than this many grey
-    levels. 0 skips none.
+    """The difference in grey levels below which a frame is skipped.
+
+    A frame is compared with the last processed one. 0 skips none.
     """
     max_age_s: Positive = 1.0
     """Time after which the next frame is processed in any case."""
@@ -79,8 +80,10 @@ class FilterResult(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class StreamFilter(Generic[A]):
-    """Filters one stream: call `check` for each frame in order, and `record_response` with the
-    predictions of processed frames.
+    """Filters the frames of one stream.
+
+    Call `check` for each frame in order, and `record_response` with the predictions of processed
+    frames.
 
     After the result "unchanged", `prediction` is the prediction for the frame. Times are those of
     any clock.
@@ -90,7 +93,7 @@ class StreamFilter(Generic[A]):
         self._config = config
         self._reference: FilterResult | None = None
         self.prediction: A | None = None
-        """The prediction to the last processed frame; None before the first."""
+        """The prediction for the last processed frame; None before the first."""
 
     def check(self, small: np.ndarray, at_s: float) -> FilterResult:
         """Check a frame by its grey thumbnail [side, side] (runtime/inference/thumbnails.py)."""
@@ -113,7 +116,7 @@ class StreamFilter(Generic[A]):
         return FilterResult(reason=reason, thumbnail=small, at_s=at_s)
 
     def record_response(self, result: FilterResult, prediction: A) -> None:
-        """Record the model's prediction to a frame.
+        """Record the model's prediction for a frame.
 
         Ignored if a later frame has a prediction already.
         """

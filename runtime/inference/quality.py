@@ -1,7 +1,6 @@
-"""The quality of a network's prediction: a score in 0..1 against a reference, which depends on the
-kind of prediction.
+"""Scores a prediction against a reference, from 0 to 1, in a way that depends on its kind.
 
-    kind        score                                           right from
+    kind        score                                           correct from
     class       1 if the most likely class is the same          1
     labels      share of the labels of either that both have    1
     map         lowest IoU of a class in a segmentation map     0.75
@@ -53,15 +52,17 @@ class Kind(NamedTuple):
     """Smallest score of a correct prediction."""
 
     def is_right(self, prediction: Sequence[np.ndarray], reference: np.ndarray) -> bool:
-        """Whether a prediction's tensors are right.
+        """Whether a prediction's tensors are correct.
 
         `reference`: the summary of the expected prediction.
         """
         return self.measure_agreement(prediction, reference) == 1
 
     def credit(self, score: float) -> float:
-        """How far a prediction with this score agrees: 1 or 0, but objects count singly, since two
-        detectors rarely agree on all.
+        """How far a prediction with this score counts as agreeing.
+
+        The credit is 1 or 0, except that objects count singly, since two detectors rarely agree on
+        all of them.
         """
         return score if self.score is match_objects else float(score >= self.right_from)
 

@@ -1,11 +1,14 @@
-"""Messages with which a controller gives releases to its nodes: versions of models, and the
-policies with which devices decide.
+"""Messages with which a controller gives releases to its nodes.
 
-node                               controller
-  DeviceReport, NodeReport ──►
-                           ◄──   Rollout: the releases that the node should hold; also sent when they change
-  ChunkQuery               ──►   for the file of a release (runtime/artifacts/release.py), and for the files that it names
-                           ◄──   Chunk
+A release has versions of models, and the policies with which devices decide.
+
+    node                           controller
+    DeviceReport, NodeReport ──►
+                             ◄──   Rollout: the releases that the node should hold; also sent when
+                                   they change
+    ChunkQuery               ──►   for the file of a release (runtime/artifacts/release.py), and for
+                                   the files that it names
+                             ◄──   Chunk
 """
 
 from __future__ import annotations
@@ -111,8 +114,9 @@ class RolloutView(msgspec.Struct, frozen=True, kw_only=True):
 
     @property
     def behind(self) -> list[NodeReport]:
-        """The nodes that do not use the present release, and the devices that still take requests
-        for an earlier one.
+        """The nodes that do not use the present release.
+
+        They include the devices that still take requests for an earlier one.
         """
         return [node for node in self.nodes if is_behind(node, self.present, self.candidate)]
 

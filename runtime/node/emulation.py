@@ -2,7 +2,8 @@
 
 They lie below its state machine, which therefore knows no more about them than about real links.
 
-    state machine --Send--> this module says when it arrives --> the process or the simulator holds it until then
+    state machine --Send--> this module says when the message arrives
+                            --> the process or the simulator holds it until then
 
 The sender of a message emulates the delay. So a node has its links up, and one link down for each
 downstream node, with a queue of its own. It learns of the downstream nodes from their pings and
@@ -76,9 +77,7 @@ class EmulatedLinks:
         It is None if it is real.
         """
         self._to_servers: dict[bytes, EmulatedLink | None] = {}
-        """The link to each server, by the server's name, and also by its address once it has told
-        its name.
-        """
+        """The link to each server, by its name, and by its address once it has told its name."""
         if config.tier == "device":
             self.up = self._get_outward_link(topology.get_uplink(config.name, ""), known)
             servers = (*topology.list_names("edge"), "cloud")
@@ -114,8 +113,9 @@ class EmulatedLinks:
     def _get_outward_link(
         self, link: NamedLink, known: dict[str, EmulatedLink]
     ) -> EmulatedLink | None:
-        """The upward direction of a link, which is added to `known` if it is new; None if the link
-        is real.
+        """The upstream direction of a link, or None if the link is real.
+
+        A new link is added to `known`.
         """
         if link.config.emulated and link.name not in known:
             known[link.name] = EmulatedLink(
@@ -128,8 +128,9 @@ class EmulatedLinks:
         return known.get(link.name)
 
     def throttle(self, bytes_per_s: int | None) -> None:
-        """Replace a device's links up, even real ones, by one of this bandwidth. 0 cuts it, and
-        None restores the configured links.
+        """Replace a device's upstream links, even real ones, by one of this bandwidth.
+
+        0 cuts it, and None restores the configured links.
         """
         self._throttled = None
         if bytes_per_s is not None:
@@ -181,8 +182,9 @@ class EmulatedLinks:
         return _DOWNSTREAM.get(self._config.tier)
 
     def _connect(self, event: Received, kind: str, config: LinkConfig) -> None:
-        """Give the event's sender a link down with this configuration, unless it has one, or the
-        link is real.
+        """Give the event's sender a downstream link with this configuration.
+
+        Nothing is added if it has one already, or if the link is real.
         """
         downstream = self._downstream.get(event.peer)
         if not config.emulated:
@@ -205,8 +207,9 @@ class EmulatedLinks:
             self._downstream[event.peer] = _Downstream(kind, link, config)
 
     def schedule_arrival_s(self, send: Send, at_s: float) -> float:
-        """When a message that is sent now arrives; now if its link is real, and for the messages
-        that start or resume an episode.
+        """The time at which a message arrives if it is sent at `at_s`.
+
+        That is `at_s` itself on a real link, and for the messages that start or resume an episode.
         """
         if send.target == "down":
             downstream = self._downstream.get(send.peer)
@@ -246,21 +249,24 @@ class EmulatedLinks:
                 link.restart(start.seed, start.zero_s, start.client)
 
     def report_moving(self, peers: Iterable[Peer], at_s: float) -> list[ConnectionChanged]:
-        """A "moving" event for each peer whose tick is due while a slow payload is still on its way
-        there.
+        """Make a "moving" event for each peer to which a slow payload is still on its way.
 
-        Call it before a Tick.
-
-        On a real link the kernel reports such progress. The event keeps a peer behind a slow link
-        from counting as lost.
+        Only peers whose tick is due get one, so call this before a Tick. On a real link the kernel
+        reports such progress. The event keeps a peer behind a slow link from counting as lost.
         """
-        return [
-            ConnectionChanged(source="up", peer=peer.name, change="moving", at_s=at_s)
-            for peer in peers
-            if (link := self._throttled or self._to_servers.get(peer.name, self.up)) is not None
-            and peer.connection.next_tick_at_s <= at_s
-            and link.is_moving(self._config.topology.silence_s, at_s)
-        ]
+        events = []
+        for peer in peers:
+            link = self._throttled or self._to_servers.get(peer.name, self.up)
+            is_due = peer.connection.next_tick_at_s <= at_s
+            if (
+                link is not None
+                and is_due
+                and link.is_moving(self._config.topology.silence_s, at_s)
+            ):
+                events.append(
+                    ConnectionChanged(source="up", peer=peer.name, change="moving", at_s=at_s)
+                )
+        return events
 
 
 def make_line(link: LinkConfig) -> Line:

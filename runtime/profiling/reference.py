@@ -64,7 +64,7 @@ def build_manifest_profile(manifest: Manifest) -> Profile:
     """The reference profile from the manifest alone, without codecs.
 
     A model without measured accuracies gets only the full variant. Its last exit counts as always
-    right, and the others as always wrong.
+    correct, and the others as always wrong.
     """
     names = [name for name, info in manifest.variants.items() if info.accuracy] or [
         manifest.full_variant
@@ -110,7 +110,7 @@ def _build_variant_profile(manifest: Manifest, variant: str) -> VariantProfile:
     only_last = (*(0.0 for _ in manifest.exit_ends[:-1]), 1.0)
     accuracy = {split: info.accuracy.get(split, only_last) for split in SPLITS}
 
-    # Placeholder predictions: at each exit, the first examples are right, as many as its accuracy
+    # Placeholder predictions: at each exit, the first examples are correct, as many as its accuracy
     # says.
     ranks = np.arange(NUM_UNKNOWN_PREDICTIONS) + 0.5
     return VariantProfile(
@@ -138,8 +138,8 @@ def build_reference_profile(
     This takes only seconds, because each lossy codec's loss of correct predictions is estimated,
     and not tested on every example.
     `is_for_experiments`: nodes on this host will get the model's own examples. Then every example
-    passes every codec at every cut, so that the simulators know which answers are right. That can
-    take minutes. Without data, lossy codecs count as always wrong.
+    passes every codec at every cut, so that the simulators know which predictions are correct. That
+    can take minutes. Without data, lossy codecs count as always wrong.
     Raises UnknownModel if the folder is damaged.
     """
     engine = Engine(model_dir)
@@ -177,7 +177,9 @@ def build_reference_profile(
 
     of_input: dict[str, tuple[int, np.ndarray]] = {}
     for name, info in variants.items():
-        measured = profile_codecs(engine, examples, name, info, codecs, spoiled_shares, of_input)
+        measured = profile_codecs(
+            engine, examples, name, info, codecs, losses=spoiled_shares, of_input=of_input
+        )
         variants[name] = replace(
             info, codecs={codec: one.scale_times(to_reference) for codec, one in measured.items()}
         )
@@ -203,8 +205,9 @@ def _compare_with_builder(engine: Engine, inputs: Sequence[np.ndarray]) -> dict[
 def _add_results(
     info: VariantProfile, manifest: Manifest, model_dir: Path, variant: str
 ) -> VariantProfile:
-    """Replace the placeholders by the stored results of the model's examples: which are right at
-    each exit, and where each leaves.
+    """Replace the placeholders by the stored results of the model's examples.
+
+    These say which examples each exit predicts correctly, and where each example leaves.
     """
     results = {split: load_sample_results(model_dir, split, variant) for split in SPLITS}
     thresholds = manifest.variants[variant].exit_thresholds

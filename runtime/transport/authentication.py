@@ -21,9 +21,7 @@ from drlctl.runtime.keys.keyring import CHECK_S, Keyring
 log = logging.getLogger(__name__)
 
 MAX_LOGGED = 1000
-"""Maximum number of refused connections that are logged, so that unknown peers cannot fill the
-disk.
-"""
+"""The most refused connections that are logged, so that unknown peers cannot fill the disk."""
 _DOMAIN = b"drlctl"
 _ZAP_ADDRESS = "inproc://zeromq.zap.01"
 
@@ -92,9 +90,8 @@ class Gatekeeper:
 
     def _log_refusal(self, address: bytes, credentials: list[bytes]) -> None:
         """Log a refusal once per address and key, because clients retry several times a second."""
-        if (refused := (address, *credentials)) not in self._refused and len(
-            self._refused
-        ) < MAX_LOGGED:
+        refused = (address, *credentials)
+        if refused not in self._refused and len(self._refused) < MAX_LOGGED:
             self._refused.add(refused)
             log.warning(
                 "refused a connection from %s, because its key is not allowed here",

@@ -95,14 +95,13 @@ UNACKNOWLEDGED_MS = 30_000
 A watched one gets a shorter time (tcp.py).
 """
 HEARTBEAT_MS, HEARTBEAT_TIMEOUT_MS = 60_000, 120_000
-"""Time between libzmq's heartbeats, and the time without a reply after which the connection is
-closed.
+"""The time between libzmq's heartbeats, and how long a reply may take.
 
-A dealer then reconnects.
+Without a reply the connection is closed, and a dealer reconnects.
 
-Only a dealer that sends almost nothing may have them. libzmq 4.3.5 aborts if it sends or answers
-one on a broken connection whose queue is full (its issue 4364). Other dealers notice silence with
-`Dealer.look`.
+Only a dealer that sends almost nothing may have heartbeats. libzmq 4.3.5 aborts if it sends or
+answers one on a broken connection whose queue is full (its issue 4364). Other dealers notice
+silence with `Dealer.look`.
 """
 KEEPALIVE_S = 75
 """Silence after which the system probes a connection, and closes it if the other host is gone.
@@ -145,8 +144,10 @@ Larger parts than that buffer are received in the same way without it.
 Change = Literal["opened", "closed", "stopped", "other"]
 
 _NOW, _NOW_AND_MORE = int(zmq.NOBLOCK), int(zmq.NOBLOCK | zmq.SNDMORE)
-"""As integers, because pyzmq's multipart functions combine enumeration members for every frame,
-which takes longer than sending it.
+"""The flags for sending, as integers.
+
+pyzmq's multipart functions combine enumeration members for every frame, which takes longer than
+sending it.
 """
 _send_part: Callable[..., object] = zmq.backend.Socket.send
 """The compiled method, without the Python wrapper that only draft socket types need."""
@@ -201,8 +202,9 @@ def format_tcp_address(host: str, port: int, key: str = "") -> str:
 
 
 def is_wildcard(address: str) -> bool:
-    """Whether an address means all interfaces of the host that listens, so that others cannot
-    connect to it.
+    """Whether an address means all interfaces of the listening host.
+
+    Others cannot connect to such an address.
     """
     return parse_host(address) in {"0.0.0.0", "::", "*"}  # noqa: S104  # nothing is bound here
 
@@ -227,8 +229,9 @@ def _check_port(address: str) -> None:
 
 
 _numbers = itertools.count()
-"""Numbers for monitor names. pyzmq's default names come from the sockets, and libzmq frees a name
-only some time after a close.
+"""Numbers for the names of monitors.
+
+pyzmq's default names come from the sockets, and libzmq frees a name only some time after a close.
 """
 
 
@@ -269,7 +272,12 @@ class Context:
         if self.keyring is None:
             check_listen(address)
         return Router(
-            self._context, address, self.keyring, max_part_bytes, max_unread, stranger_bytes
+            self._context,
+            address,
+            self.keyring,
+            max_part_bytes=max_part_bytes,
+            max_unread=max_unread,
+            stranger_bytes=stranger_bytes,
         )
 
     def open_dealer(
@@ -299,7 +307,14 @@ class Context:
             )
         if key and own is None:
             own = (self.keyring or Keyring(get_keys_dir())).own
-        return Dealer(self._context, address, is_watched, own, has_heartbeats, counts_attempts)
+        return Dealer(
+            self._context,
+            address,
+            is_watched=is_watched,
+            own=own,
+            has_heartbeats=has_heartbeats,
+            counts_attempts=counts_attempts,
+        )
 
     def close(self) -> None:
         """Stop the I/O thread after all sockets are closed. Safe to call twice."""
@@ -323,6 +338,7 @@ class Router:
         context: zmq.Context[zmq.Socket[bytes]],
         address: str,
         keyring: Keyring | None,
+        *,
         max_part_bytes: int,
         max_unread: int,
         stranger_bytes: int,
@@ -335,7 +351,7 @@ class Router:
         self._last_part: zmq.Frame | None = None
         if keyring is not None:
             # libzmq counts the ids of peers from rand(). A peer may choose its id, and must not
-            # guess one to which answers still go.
+            # guess one to which replies still go.
             ctypes.CDLL(None).srand(secrets.randbits(31))
 
         with _reserve(address), contextlib.ExitStack() as undo:
@@ -380,12 +396,7 @@ class Router:
             peer = sender.bytes
             frames = _recv(self._socket) or []
             key = read_key(sender) if self._keyring else b""
-            if peer not in self.guard.accounts:
-                with contextlib.suppress(zmq.ZMQError):  # inproc:// has no descriptors
-                    self.guard.accounts[peer] = PeerAccount(int(sender.get(zmq.SRCFD)), key)
-            if account := self.guard.accounts.get(peer):
-                size = sum(map(len, frames))
-                account.read_bytes += size + OVERHEAD_BYTES * (len(frames) + size // PART_BYTES)
+            self._record_read(peer, sender, key, frames)
             if not frames:
                 log.warning(
                     "closed a connection that sent a message of more than %d parts", MAX_PARTS
@@ -399,6 +410,15 @@ class Router:
             self._last_part = sender
             if self.sender is not None:
                 return peer, frames
+
+    def _record_read(self, peer: bytes, sender: zmq.Frame, key: bytes, frames: list[Frame]) -> None:
+        """Add a message's bytes to the guard's account of its peer, opening one if necessary."""
+        if peer not in self.guard.accounts:
+            with contextlib.suppress(zmq.ZMQError):  # inproc:// has no descriptors
+                self.guard.accounts[peer] = PeerAccount(int(sender.get(zmq.SRCFD)), key)
+        if account := self.guard.accounts.get(peer):
+            size = sum(map(len, frames))
+            account.read_bytes += size + OVERHEAD_BYTES * (len(frames) + size // PART_BYTES)
 
     def send(self, peer: bytes, frames: Sequence[Frame]) -> bool:
         """Queue a message for a peer; False if it is disconnected or its queue is full."""
@@ -441,6 +461,7 @@ class Dealer:
         self,
         context: zmq.Context[zmq.Socket[bytes]],
         address: str,
+        *,
         is_watched: bool = False,
         own: OwnKey | None = None,
         has_heartbeats: bool = False,
@@ -465,7 +486,7 @@ class Dealer:
         if own is not None:
             use_keys(self._socket, own, server_key)
         self.monitor = (
-            Monitor(self._socket, zmq.EVENT_HANDSHAKE_SUCCEEDED, counts_attempts)
+            Monitor(self._socket, zmq.EVENT_HANDSHAKE_SUCCEEDED, with_attempts=counts_attempts)
             if is_watched
             else None
         )
@@ -544,14 +565,11 @@ class Dealer:
         return change
 
     def look(self, silence_s: float, at_s: float) -> bool:
-        """Whether the watched connection has moved since the last call, as in
-        `ConnectionProgress.look`.
+        """Whether the watched connection has moved since the last call.
 
-        Call it often.
-
-        It fits the connection's time limits to its round trips. If a message has had no reply for
-        `silence_s`, a new connection replaces this one, because a proxy or tunnel may acknowledge
-        data and not deliver them.
+        Call it often. It decides as `ConnectionProgress.look` does, and fits the connection's time
+        limits to its round trips. If a message has had no reply for `silence_s`, a new connection
+        replaces this one, because a proxy or tunnel may acknowledge data and not deliver them.
         """
         if self.monitor is None:
             return False
@@ -601,7 +619,7 @@ class Monitor:
     """The connections that a socket opens and closes."""
 
     def __init__(
-        self, watched: zmq.Socket[bytes], opened: int, with_attempts: bool = False
+        self, watched: zmq.Socket[bytes], opened: int, *, with_attempts: bool = False
     ) -> None:
         """`opened`: libzmq's event that counts as the beginning of a connection."""
         events = (
@@ -660,8 +678,8 @@ class Waker:
 
     def __init__(self) -> None:
         self._reader, self._writer = socket.socketpair()
-        self._reader.setblocking(False)
-        self._writer.setblocking(False)
+        self._reader.settimeout(0)  # non-blocking
+        self._writer.settimeout(0)
         self.handle = self._reader.fileno()
 
     def wake(self) -> None:
@@ -704,8 +722,7 @@ class Poller:
 
     @contextlib.contextmanager
     def watch(self, loop: AbstractEventLoop, on_ready: Callable[[], None]) -> Iterator[None]:
-        """During the block, let an event loop call `on_ready` when an endpoint may have become
-        readable.
+        """During the block, let an event loop call `on_ready` when an endpoint may be readable.
 
         ZeroMQ's descriptors are edge-triggered, and any use of a socket can consume the edge. So
         after using one, call `wait` until it returns nothing, before the loop sleeps.
@@ -774,8 +791,9 @@ def _open_socket(context: zmq.Context[zmq.Socket[bytes]], kind: int) -> zmq.Sock
 
 @contextlib.contextmanager
 def _reserve(address: str) -> Iterator[None]:
-    """Lock an ipc:// address while the block binds it, because libzmq removes any file with that
-    name.
+    """Lock an ipc:// address while the block binds it.
+
+    libzmq would remove any file with that name.
 
     A socket file without a listening process is replaced. Raises InvalidConfig if another process
     listens there, or for another file.
@@ -809,7 +827,7 @@ def _reserve(address: str) -> Iterator[None]:
 def _has_listener(path: Path) -> bool:
     """Whether a process listens on this Unix socket."""
     with socket.socket(socket.AF_UNIX) as probe:
-        probe.setblocking(False)
+        probe.settimeout(0)  # non-blocking
         return probe.connect_ex(str(path)) != errno.ECONNREFUSED
 
 
@@ -839,9 +857,9 @@ def _recv(sock: zmq.Socket[bytes]) -> list[Frame] | None:
         while True:
             part = sock.recv(_NOW, copy=False)
             if len(frames) + len(divided) == MAX_PARTS:
-                while part.more:
-                    part = sock.recv(_NOW, copy=False)
+                _discard_rest(sock, part)
                 return []
+
             frame: Frame = part.buffer
             if divided or len(frame) == PART_BYTES:
                 divided.append(frame)
@@ -854,6 +872,12 @@ def _recv(sock: zmq.Socket[bytes]) -> list[Frame] | None:
                 return frames
     except zmq.Again:  # only before the first part, because all parts of a message arrive together
         return None
+
+
+def _discard_rest(sock: zmq.Socket[bytes], part: zmq.Frame) -> None:
+    """Read and drop the parts of a message that follow `part`."""
+    while part.more:
+        part = sock.recv(_NOW, copy=False)
 
 
 def _send(sock: zmq.Socket[bytes], frames: Sequence[Frame]) -> bool:

@@ -40,7 +40,8 @@ def estimate_work(request: Request, plan: Plan, tier: int, speed: Speed) -> tupl
     """
     variant = plan.decision.variant
     is_whole = plan.has_stages.count(True) == 1 and not plan.decision.early_exit
-    variant_slowdown = speed.get_slowdown(variant) * speed.find_parts_factor(variant, is_whole)
+    parts_factor = speed.find_parts_factor(variant, is_whole=is_whole)
+    variant_slowdown = speed.get_slowdown(variant) * parts_factor
     full_slowdown = speed.slowdown
     stages_s = plan.reference_s[tier] * request.scale * variant_slowdown / full_slowdown
 

@@ -44,7 +44,9 @@ TOKENS = "last_hidden_state"
 """The output of an encoder of transformers, with a vector for each token."""
 
 _TARGET = re.compile(
-    rf"{SCHEME}(?P<repository>[\w.-]+/(?P<name>[\w.-]+))(@(?P<revision>refs/pr/\d+|[\w.-]+))?(/(?P<path>.+\.onnx))?"
+    rf"{SCHEME}(?P<repository>[\w.-]+/(?P<name>[\w.-]+))"
+    r"(@(?P<revision>refs/pr/\d+|[\w.-]+))?"
+    r"(/(?P<path>.+\.onnx))?"
 )
 _ALL_WEIGHTS = re.compile(r"model(-\d+-of-\d+)?\.safetensors(\.index\.json)?")
 """The names that transformers gives to its weights, also if they are in several files."""
@@ -92,10 +94,13 @@ def parse_target(target: str) -> re.Match[str]:
 
 
 def fetch(target: str) -> Fetched:
-    """Download the ONNX file that the target names, else the repository's safetensors, else its
-    only ONNX file.
+    """Download a model from the hub.
 
-    Raises UnknownModel, InvalidModel if there is nothing that drlctl can load, and like `download`.
+    The first choice is the ONNX file that the target names, then the repository's safetensors, and
+    then its only ONNX file.
+
+    Raises UnknownModel, InvalidModel if there is nothing that drlctl can load, and the errors of
+    `download`.
     """
     parts = parse_target(target)
     repository = parts["repository"]
@@ -143,7 +148,7 @@ def download(repository: str, file: str, revision: str | None = None) -> Path:
         return Path(hub.hf_hub_download(repository, file, revision=revision))
 
 
-def network(folder: str, is_pooled: bool = False) -> Any:
+def network(folder: str, *, is_pooled: bool = False) -> Any:
     """The trained network of transformers or timm in a folder, in float32 and evaluation mode.
 
     `is_pooled`: the network returns only the tokens' vectors, because `pooler_output` looks like
@@ -187,9 +192,8 @@ def _list_files(repository: str, revision: str | None, target: str) -> tuple[set
     """
     try:
         with _use_hub(target) as hub:
-            return {
-                file.rfilename for file in hub.model_info(repository, revision=revision).siblings
-            }, revision
+            siblings = hub.model_info(repository, revision=revision).siblings
+            return {file.rfilename for file in siblings}, revision
     except PeerLost as lost:
         # By default, the cache would need all files of the repository.
         needed = [CONFIG, PREPROCESSOR]
@@ -203,9 +207,8 @@ def _list_files(repository: str, revision: str | None, target: str) -> tuple[set
             raise lost from lost.__cause__
 
     log.warning("the hub does not respond, so the files of %s come from its cache", target)
-    return {
-        path.relative_to(snapshot).as_posix() for path in snapshot.rglob("*") if path.is_file()
-    }, snapshot.name
+    paths = [path for path in snapshot.rglob("*") if path.is_file()]
+    return {path.relative_to(snapshot).as_posix() for path in paths}, snapshot.name
 
 
 def _choose_graph(target: str, path: str | None, graphs: list[str]) -> str:

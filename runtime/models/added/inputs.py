@@ -1,5 +1,4 @@
-"""The inputs of a user's network: their types, the shapes of a typical request, and the
-preprocessing of images.
+"""The inputs of a user's network: their types, typical shapes, and image preprocessing.
 
 `own` is the type that the network itself declares for an input. None in its shape is a variable
 axis, and the shape None is unknown. `options` are those of `drlctl models add`. The preprocessing
@@ -50,11 +49,10 @@ Source: the example programs of their makers.
 def infer_module_inputs(
     arrays: Mapping[str, np.ndarray], options: ModelOptions, image: tuple[int, int] | None
 ) -> list[TensorType]:
-    """The inputs of a PyTorch module, with the shapes of the arrays, of the options, or of an
-    image's size.
+    """Infer the inputs of a PyTorch module.
 
-    Raises InvalidConfig if no shape is known, and InvalidDataset for arrays that messages cannot
-    carry.
+    Their shapes come from the arrays, the options, or an image's size. Raises InvalidConfig if no
+    shape is known, and InvalidDataset for arrays that messages cannot carry.
     """
     if arrays:
         return [
@@ -80,10 +78,8 @@ def infer_typical_inputs(
 ) -> list[TensorSpec]:
     """The tensors of a request, for a model without arrays as examples.
 
-    Variable axes are as in the options, else assumed.
-
-    `length`: for variable axes other than the first axis and those of an image. Raises InvalidModel
-    and InvalidConfig.
+    Variable axes have the lengths in the options. Otherwise they are assumed, and get `length`
+    unless they are the first axis or those of an image. Raises InvalidModel and InvalidConfig.
     """
     names = [own.name for own in types]
     if unknown := [name for name in options.further_inputs if name not in names[1:]]:
@@ -92,10 +88,11 @@ def infer_typical_inputs(
             f" {', '.join(names[1:]) or 'none'}"
         )
 
-    given = {name: spec.shape for name, spec in options.further_inputs.items()} | (
-        {names[0]: options.shape} if options.shape else {}
-    )
-    length = options.shape[-1] if options.shape else length
+    given = {name: spec.shape for name, spec in options.further_inputs.items()}
+    if options.shape:
+        given[names[0]] = options.shape
+        length = options.shape[-1]
+
     specs = []
     for own in types:
         if own.dtype == "text" or (own.shape is None and own.name not in given):
@@ -103,24 +100,23 @@ def infer_typical_inputs(
                 f"the input {own.name!r} is {own}, so drlctl cannot make one up; give some with"
                 " --example FILE.npz"
             )
-        if len(own.shape or ()) == 4:
-            assumed: tuple[int, ...] = (1, 3, IMAGE_SIDE, IMAGE_SIDE)
-        else:
-            assumed = (1, *[length] * len(own.shape or ()))
 
-        # Without a given shape, each variable axis takes its assumed length. `assumed` may have a
-        # spare entry.
-        shape = given.get(
-            own.name,
-            tuple(
-                other if fixed is None else fixed
-                for fixed, other in zip(own.shape or (), assumed, strict=False)
-            ),
-        )
+        shape = given.get(own.name, _assume_shape(own.shape or (), length))
         if not own.allows(shape):
             raise InvalidModel(f"the input {own.name!r} is {own}, got {'x'.join(map(str, shape))}")
         specs.append(TensorSpec(shape=shape, dtype=own.dtype))
     return specs
+
+
+def _assume_shape(declared: Sequence[int | None], length: int) -> tuple[int, ...]:
+    """Give each variable axis of a declared shape its assumed length."""
+    if len(declared) == 4:
+        assumed: tuple[int, ...] = (1, 3, IMAGE_SIDE, IMAGE_SIDE)
+    else:
+        assumed = (1, *[length] * len(declared))  # with a spare entry
+    return tuple(
+        other if fixed is None else fixed for fixed, other in zip(declared, assumed, strict=False)
+    )
 
 
 def can_take_sounds(inputs: Sequence[TensorSpec]) -> bool:
@@ -132,8 +128,9 @@ def can_take_sounds(inputs: Sequence[TensorSpec]) -> bool:
 
 
 def mark_channel_axis(own: TensorType, shape: Sequence[int]) -> TensorType:
-    """The input's type, with the number of channels filled in if only `shape`, from --input, shows
-    that they come last.
+    """Fill in the input's number of channels, if only `shape` shows that they come last.
+
+    `shape` comes from --input.
     """
     declared = own.shape or (None,) * 4
     if (
@@ -146,8 +143,9 @@ def mark_channel_axis(own: TensorType, shape: Sequence[int]) -> TensorType:
 
 
 def can_take_images(types: Sequence[TensorType]) -> bool:
-    """Whether a network has one input that may be an image, [1, C, H, W] or [1, H, W, C] with 1 or
-    3 channels.
+    """Whether a network has a single input, which may be an image.
+
+    An image is [1, C, H, W] or [1, H, W, C], with 1 or 3 channels.
     """
     first, *further = types
     shape = first.shape or (None,) * 4
@@ -162,7 +160,7 @@ def can_take_images(types: Sequence[TensorType]) -> bool:
 
 
 def has_three_channels(own: TensorType) -> bool:
-    """Whether an input is declared like [N, 3, H, W] or [N, H, W, 3], which suggests colour images."""
+    """Whether an input is declared like a colour image, [N, 3, H, W] or [N, H, W, 3]."""
     return 3 in (own.shape or ())[1::2]
 
 
@@ -191,9 +189,8 @@ def infer_pixels_input(
     _, *sides = options.shape or own.shape or (None,) * 4
     channels, height, width = (sides[2], *sides[:2]) if is_channels_last(own) else sides
     default = size or (IMAGE_SIDE, IMAGE_SIDE)
-    return TensorSpec(
-        shape=(1, channels or 3, height or default[0], width or default[1]), dtype="uint8"
-    ), bool(height and width)
+    pixels_shape = (1, channels or 3, height or default[0], width or default[1])
+    return TensorSpec(shape=pixels_shape, dtype="uint8"), bool(height and width)
 
 
 def assume_preprocessing(known: Settings, channels: int) -> list[Source]:

@@ -1,5 +1,7 @@
-"""Write a model's folder: cut its graphs, quantise them, compare them with the untouched model, and
-measure them.
+"""Writes a model's folder.
+
+It cuts the model's graphs, quantises them, compares them with the untouched model, and measures
+them.
 
 The untouched model is the network before any cut or conversion, and its predictions are the
 reference. from_onnx.py and from_torch.py make the graphs, and call `write_model`. Only
@@ -87,14 +89,13 @@ class Original(NamedTuple):
     """A model before it is cut."""
 
     forms: dict[str, Exported]
-    """Form of the network, such as "dense" or "pruned" (runtime/models/spec/variant_names.py) ->
-    its graph.
+    """The graph of each form of the network, such as "dense" or "pruned".
+
+    See runtime/models/spec/variant_names.py.
     """
     untouched: Untouched
     convert: Callable[[Tensors], Tensors]
-    """Converts the tensors of a request to the inputs of the model's graphs, and of the untouched
-    model.
-    """
+    """Converts a request's tensors to the inputs of the graphs and of the untouched model."""
 
     def answer(self, inputs: Tensors) -> list[np.ndarray]:
         """The untouched model's outputs for the tensors of a request."""
@@ -114,6 +115,7 @@ def write_model(
     classes: tuple[str, ...],
     splits: dict[str, Examples],
     directory: Path,
+    *,
     progress: Progress,
 ) -> None:
     """Write the model into an empty directory. It is incomplete until this function returns.
@@ -141,7 +143,7 @@ def write_model(
             if (found := _add_worthwhile_exit(spec, graph, variants)) is not None:
                 exits, splits = found
                 splits["test"] = splits["test"].select_rows(slice(SIZES["test"]))
-        _add_lossy(spec, original, variants, graph, exits, splits["train"], progress)
+        _add_lossy(spec, original, variants, graph, exits, train=splits["train"], progress=progress)
 
     for name, other in spec.other_models.items():
         try:
@@ -245,8 +247,9 @@ def _drop_useless_resolutions(
 
 
 def make_converter(spec: ModelSpec) -> Callable[[Tensors], Tensors]:
-    """The function from the tensors of a request to the inputs of the model's graphs, and of the
-    untouched model.
+    """Make the function that converts a request's tensors to the inputs of the model's graphs.
+
+    The untouched model takes the same inputs.
     """
     if spec.is_untouched:
         return OwnInputs(spec).convert
@@ -262,13 +265,7 @@ def _describe(
     """
     outputs = original.answer(splits["train"].inputs(0))
     scores = spec.reading.expand_scores(outputs[spec.reading.outputs[0]])
-    # Unless the specification has the kind, a network is a classifier if all its outputs are
-    # [1, C].
-    prediction_type = spec.prediction_type or (
-        CLASS
-        if scores.size > 1 and all(each.shape == (1, scores.size) for each in outputs)
-        else TENSORS
-    )
+    prediction_type = _infer_prediction_type(spec, outputs, scores.size)
     if spec.own_inputs and prediction_type in (CLASS, LABELS):
         classes = classes or spec.classes or tuple(map(str, range(scores.size)))
         _check_classes(spec, classes, scores.size, splits)
@@ -300,6 +297,18 @@ def _describe(
         is_unlabelled=spec.dataset is not None and not spec.has_labels,
         built_on=f"{platform.node()} ({platform.machine()})",
     )
+
+
+def _infer_prediction_type(spec: ModelSpec, outputs: Tensors, num_scores: int) -> str:
+    """The kind of the prediction.
+
+    Unless the specification gives it, a network is a classifier if all its outputs are [1, C].
+    """
+    if spec.prediction_type:
+        return spec.prediction_type
+    if num_scores > 1 and all(each.shape == (1, num_scores) for each in outputs):
+        return CLASS
+    return TENSORS
 
 
 def _check_classes(
@@ -370,6 +379,7 @@ def _add_lossy(
     variants: CheckedVariants,
     graph: StagedGraph,
     exits: FittedExits | None,
+    *,
     train: Examples,
     progress: Progress,
 ) -> None:
@@ -493,8 +503,9 @@ def _format_reason(exc: Exception) -> str:
 
 
 def _make_cases(spec: ModelSpec, original: Original, examples: Examples) -> list[Case]:
-    """Requests with the untouched model's predictions; none if it answers the same request
-    differently.
+    """Make requests with the untouched model's predictions.
+
+    There are none if the model gives different predictions for the same request.
     """
     requests = [examples.inputs(index) for index in range(min(NUM_COMPARED, len(examples.labels)))]
     predictions = [original.answer(inputs) for inputs in requests]
@@ -507,8 +518,9 @@ def _make_cases(spec: ModelSpec, original: Original, examples: Examples) -> list
 
 
 def _make_doubled_cases(spec: ModelSpec, original: Original, request: Tensors) -> list[Case]:
-    """A case whose variable axes have twice the length, if there are some and the untouched model
-    takes it.
+    """Make a case whose variable axes have twice the length.
+
+    There is none if no axis is variable, or if the untouched model does not take the case.
     """
     inputs = request if spec.images is None else original.convert(request)
     doubled = []

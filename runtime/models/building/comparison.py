@@ -1,6 +1,6 @@
 """Checks that cutting a model between machines does not change its predictions.
 
-The untouched model is the network before any cut or conversion, and a `Case` has its prediction to
+The untouched model is the network before any cut or conversion, and a `Case` has its prediction for
 one request. Cut k is the boundary after k stages of the built model. `compare` runs each case as
 nodes would: without a cut, in two pieces at every cut, and in three at pairs of cuts. It returns
 the largest difference from the expected prediction for each cut. checked_variants.py decides which
@@ -65,8 +65,7 @@ def compare(engine: Engine, variant: str, cases: Sequence[Case]) -> dict[int, De
 def _compare_routes(
     engine: Engine, variant: str, inputs: Tensors, exit: int, expected: Tensors, *, with_pairs: bool
 ) -> Iterator[tuple[int, Deviation]]:
-    """For each way to split the path to an exit: its last cut, and the difference of its
-    prediction.
+    """Yield the last cut and the prediction's deviation for each split of the path to an exit.
 
     A pair of cuts is left out if its first cut alone changes the prediction.
     """

@@ -177,7 +177,7 @@ class ExitFitter:
         examples: Examples,
         preprocessing: VariantInput | None,
     ) -> list[np.ndarray]:
-        """The logits of a graph's last exit [N, classes], and then its features [N, F] at each cut."""
+        """The logits of a graph's last exit [N, classes], then its features [N, F] at each cut."""
         model = deepcopy(graph.model)
         pooled = [_append_pooling(model, graph, cut) for cut in cuts]
         model.graph.output.extend(onnx.ValueInfoProto(name=name) for name in pooled)
@@ -251,10 +251,9 @@ def _find_features(graph: StagedGraph, cut: int) -> tuple[str, tuple[int, ...]] 
 
 
 def _append_pooling(model: onnx.ModelProto, graph: StagedGraph, cut: int) -> str:
-    """Append nodes that reduce a cut's features to float32 [N, F], and return the name of their
-    output.
+    """Append nodes that reduce a cut's features to float32 [N, F].
 
-    Flat features stay as they are.
+    Flat features stay as they are. Returns the name of the nodes' output.
     """
     found = _find_features(graph, cut)
     if found is None:
@@ -296,9 +295,8 @@ def _fit_head(features: np.ndarray, scores: np.ndarray) -> _Head:
     def compute_loss(flat: np.ndarray) -> tuple[float, np.ndarray]:
         logs = log_softmax(scaled @ flat.astype(np.float32).reshape(-1, len(seen)), axis=1)
         gradient = scaled.T @ (np.exp(logs) - targets) / len(labels)
-        return DECAY * flat @ flat - (logs * targets).sum() / len(
-            labels
-        ), 2 * DECAY * flat + gradient.ravel()
+        loss = DECAY * flat @ flat - (logs * targets).sum() / len(labels)
+        return loss, 2 * DECAY * flat + gradient.ravel()
 
     start = np.zeros(scaled.shape[1] * len(seen))
     fitted = minimize(

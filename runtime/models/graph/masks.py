@@ -1,5 +1,4 @@
-"""Finds the tensors of an ONNX graph that should not be sent when the network is cut between two
-machines.
+"""Finds the tensors of an ONNX graph that should not be sent across a cut.
 
 A mask is a boolean tensor, or one that hides values with a masking constant such as minus infinity,
 as an attention mask does. Such values do not survive a codec like float16. This module only names
@@ -36,7 +35,8 @@ RANDOM = frozenset(
 )
 """Operators with random results. Source: ONNX operators, opset 18."""
 _BOOLEAN = frozenset({
-    "And", "Equal", "Greater", "GreaterOrEqual", "IsInf", "IsNaN", "Less", "LessOrEqual", "Not", "Or", "Xor",
+    "And", "Equal", "Greater", "GreaterOrEqual", "IsInf", "IsNaN", "Less", "LessOrEqual", "Not",
+    "Or", "Xor",
 })  # fmt: skip
 """Operators with a boolean result. Source: ONNX operators, opset 18."""
 _WEIGHTED = frozenset({"Conv", "ConvTranspose", "Einsum", "GRU", "Gemm", "LSTM", "MatMul", "RNN"})
@@ -47,8 +47,9 @@ LARGEST_SENT = 65504.0
 A constant with a larger magnitude, or with NaN, counts as a masking constant.
 """
 _KEEPS_LARGE = frozenset((
-    "Add", "Cast", "Concat", "Expand", "Gather", "Identity", "Mul", "Neg", "Reshape", "ScatterElements", "ScatterND",
-    "Slice", "Squeeze", "Sub", "Tile", "Transpose", "Unsqueeze", "Where",
+    "Add", "Cast", "Concat", "Expand", "Gather", "Identity", "Mul", "Neg", "Reshape",
+    "ScatterElements", "ScatterND", "Slice", "Squeeze", "Sub", "Tile", "Transpose", "Unsqueeze",
+    "Where",
 ))  # fmt: skip
 """Operators whose results can have the infinite values of their inputs."""
 
@@ -90,8 +91,9 @@ def find_recomputed_masks(
 
 
 def find_unbounded_tensors(graph: onnx.GraphProto) -> set[str]:
-    """Tensors that can be infinite or NaN for some input, because of a masking constant or because
-    the network tests them for NaN.
+    """Find the tensors that can be infinite or NaN for some input.
+
+    They follow from a masking constant, or the network tests them for NaN.
     """
     found = set(_find_masking_constants(graph))
     for node in graph.node:

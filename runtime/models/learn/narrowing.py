@@ -1,7 +1,9 @@
-"""Insert a narrow (bottleneck) layer into a network, so that the input image is hard to reconstruct
-from the features behind it.
+"""Inserts a narrow (bottleneck) layer into a network.
 
-    first layers -- narrow (few channels, low resolution) -|- wide again -- first early exit and other layers
+The input image is hard to reconstruct from the features behind that layer.
+
+    first layers -- narrow -|- wide again -- first early exit and other layers
+                    (few channels, low resolution)
 
 The cut is at the narrowest place, so that a device sends little. `drlctl profile --privacy`
 measures what an attacker can rebuild.
@@ -24,8 +26,9 @@ NUM_NARROW = 64
 
 
 class NarrowLayer(nn.Module):
-    """Reduces feature maps [N, C, H, W] to a few channels and half the resolution, and makes maps
-    of the same shape from them.
+    """Reduces feature maps [N, C, H, W] to a few channels and half the resolution.
+
+    From these, it makes maps of the original shape again.
     """
 
     def __init__(self, num_channels: int) -> None:
@@ -70,7 +73,7 @@ def add_narrow_layer(network: nn.Module) -> nn.Module:
     maps.replace_all_uses_with(narrow, delete_user_cb=lambda user: user is not narrow)
     for node in list(narrowed.graph.nodes)[list(narrowed.graph.nodes).index(narrow) :]:
         if node.op == "call_module":
-            narrowed.get_submodule(str(node.target)).requires_grad_(True)
+            narrowed.get_submodule(str(node.target)).requires_grad_(requires_grad=True)
 
     narrowed.recompile()
     return narrowed

@@ -1,5 +1,6 @@
-"""EfficientNet-Lite and MobileNetV2 for photographs, with the parameter names of the timm package,
-so that its weights can be loaded.
+"""EfficientNet-Lite and MobileNetV2, for photographs.
+
+They have the parameter names of the timm package, so that its weights can be loaded.
 
 Sources: Tan & Le, "EfficientNet: Rethinking Model Scaling for Convolutional Neural Networks", ICML
 2019, table 1; the Lite versions have no squeeze-and-excitation, ReLU6 in place of swish, and a stem
@@ -31,13 +32,23 @@ class Group(NamedTuple):
 
 
 EFFICIENTNET = (
-    Group(1, 3, 1, 16, 1), Group(6, 3, 2, 24, 2), Group(6, 5, 2, 40, 2), Group(6, 3, 2, 80, 3), Group(6, 5, 1, 112, 3),
-    Group(6, 5, 2, 192, 4), Group(6, 3, 1, 320, 1),
-)  # fmt: skip
+    Group(1, 3, 1, 16, 1),
+    Group(6, 3, 2, 24, 2),
+    Group(6, 5, 2, 40, 2),
+    Group(6, 3, 2, 80, 3),
+    Group(6, 5, 1, 112, 3),
+    Group(6, 5, 2, 192, 4),
+    Group(6, 3, 1, 320, 1),
+)
 MOBILENET = (
-    Group(1, 3, 1, 16, 1), Group(6, 3, 2, 24, 2), Group(6, 3, 2, 32, 3), Group(6, 3, 2, 64, 4), Group(6, 3, 1, 96, 3),
-    Group(6, 3, 2, 160, 3), Group(6, 3, 1, 320, 1),
-)  # fmt: skip
+    Group(1, 3, 1, 16, 1),
+    Group(6, 3, 2, 24, 2),
+    Group(6, 3, 2, 32, 3),
+    Group(6, 3, 2, 64, 4),
+    Group(6, 3, 1, 96, 3),
+    Group(6, 3, 2, 160, 3),
+    Group(6, 3, 1, 320, 1),
+)
 STEM, HEAD = 32, 1280
 """Channels of the first and of the last convolution."""
 
@@ -59,8 +70,9 @@ class Separable(nn.Module):
 
 
 class InvertedResidual(nn.Module):
-    """A 1x1 convolution that expands, a depthwise one, and a 1x1 one that projects, with a skip
-    connection if shapes allow.
+    """An expanding 1x1 convolution, a depthwise one, and a projecting 1x1 one.
+
+    The block has a skip connection if the shapes allow it.
     """
 
     def __init__(self, inside: int, outside: int, group: Group, stride: int) -> None:

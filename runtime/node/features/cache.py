@@ -1,5 +1,6 @@
-"""The result cache of a node: it has a request's input fingerprinted, looks its response up, and
-stores the computed one.
+"""The result cache of a node.
+
+It has a request's input fingerprinted, looks up its response, and stores the computed one.
 
 An entry's key has two parts. The question is all that determines a response besides the input, such
 as model, variant and exit. The fingerprint is a digest of the input, and perhaps a sketch: a few
@@ -86,18 +87,14 @@ class RequestCache(Extension, RequestHook[Request]):
     def on_end(self, request: Request, computed: Attempt | None, at_s: float) -> None:
         """Store a response that was computed here or upstream.
 
-        One from a cache is not stored again, so that errors do not spread.
-
-        Responses of a wrong exit, of a wrong size, or with values that are not finite are not
-        stored either.
+        One from a cache is not stored again, so that errors do not spread. Neither is a response of
+        a wrong exit, of a wrong size, or with values that are not finite.
         """
         fingerprint = request.inspected.fingerprint if request.inspected is not None else None
-        if (
-            fingerprint is None
-            or computed is None
-            or not isinstance(response := computed.end, Response)
-            or response.reused != "no"
-        ):
+        if fingerprint is None or computed is None:
+            return
+        response = computed.end
+        if not isinstance(response, Response) or response.reused != "no":
             return
 
         question = _make_question(request, computed.plan.decision)

@@ -47,12 +47,14 @@ RETRY_S, LONGEST_RETRY_S = 2.0, 60.0
 The pause doubles. The disk may have room by then.
 """
 LINGER_S = 10.0
-"""Time for which a model version that no release names is kept after its last use, so that a late
-device is still served.
+"""How long a model version that no release names is kept after its last use.
+
+A device that is late is thus still served.
 """
 HANDOVER_S = 2.0
-"""Time for which a replaced release stays available, so that busy clients hear of the next version
-before theirs is refused.
+"""How long a replaced release stays available.
+
+Busy clients thus hear of the next version before theirs is refused.
 """
 
 
@@ -124,8 +126,9 @@ class Releases(Extension):
 
     @property
     def candidate(self) -> HeldRelease | None:
-        """The rollout's candidate, if it is ready and the node uses the release with which it is
-        compared.
+        """The rollout's candidate, if it is ready.
+
+        It is None unless the node uses the release with which the candidate is compared.
         """
         ref = self.rollout.candidate
         if ref is not None and self.present.ref == self.rollout.present:
@@ -194,35 +197,17 @@ class Releases(Extension):
 
         out: list[Instruction] = []
         if rollout.limits and (rollout.limits != self.rollout.limits or not was_connected):
-            limits = decode_limits(rollout.limits, self._node.limits)
-            if limits.allowance != self._node.limits.allowance:
-                for hosted in self._node.models.held.values():
-                    hosted.allowance = replace(
-                        limits.allowance, withdrawn=hosted.allowance.withdrawn
-                    )
-            self._node.limits = limits
+            self._apply_limits(decode_limits(rollout.limits, self._node.limits))
             out.append(KeepLimits(rollout.limits))
 
         # Only a device in a canary has a `turn`. If that canary is over, clients may still name the
         # versions of its candidate.
-        if (
-            self.rollout.turn is not None
-            and (tried := self.candidate) is not None
-            and tried.ref != rollout.candidate
-        ):
+        tried = self.candidate if self.rollout.turn is not None else None
+        if tried is not None and tried.ref != rollout.candidate:
             self._retire(tried, at_s)
 
         self.rollout = rollout
-        # A release that the rollout still names keeps its state, and one that the node holds is
-        # ready at once.
-        known = {
-            release.ref: _Wanted(release) for release in self.held if not release.error
-        } | self._wanted
-        self._wanted = {
-            ref: known.get(ref) or _Wanted()
-            for ref in (rollout.present, rollout.candidate)
-            if ref is not None
-        }
+        self._wanted = self._find_wanted(rollout)
         if not was_connected:  # a new connection ends the pauses between attempts
             for wanted in self._wanted.values():
                 wanted.load_at_s = at_s
@@ -232,11 +217,33 @@ class Releases(Extension):
             out.append(CancelLoad())
         return out + self.advance(at_s)
 
+    def _apply_limits(self, limits: RequestLimits) -> None:
+        """Give new limits to the node and its models, whose withdrawn choices stay withdrawn."""
+        if limits.allowance != self._node.limits.allowance:
+            for hosted in self._node.models.held.values():
+                hosted.allowance = replace(limits.allowance, withdrawn=hosted.allowance.withdrawn)
+        self._node.limits = limits
+
+    def _find_wanted(self, rollout: Rollout) -> dict[ReleaseRef, _Wanted]:
+        """The state of each release that a rollout names.
+
+        A release that was already wanted keeps its state, and one that the node holds is ready at
+        once.
+        """
+        ready = {release.ref: _Wanted(release) for release in self.held if not release.error}
+        known = ready | self._wanted
+        return {
+            ref: known.get(ref) or _Wanted()
+            for ref in (rollout.present, rollout.candidate)
+            if ref is not None
+        }
+
     def on_loaded(
         self, event: ReleaseLoaded, models: Mapping[str, HostedModel]
     ) -> list[Instruction]:
-        """Handle the end of a load: the release is ready with `models`, or it has failed and is
-        tried again later.
+        """Handle the end of a load.
+
+        Either the release is ready with `models`, or it has failed and is tried again later.
         """
         was_cancelled = self._is_cancelled
         self.loading = None

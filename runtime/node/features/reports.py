@@ -50,6 +50,7 @@ from drlctl.runtime.messages import (
     Drift,
     Ended,
     NodeReport,
+    Observation,
     Outcome,
     PolicyView,
     Rollout,
@@ -74,18 +75,14 @@ PINGS_PER_REPORT = 3
 MAX_ORIGINS_BYTES = 32 * 1024
 """Half of the largest header of a message. A usual origin has 800 bytes."""
 MAX_HELD, MAX_AT_ONCE = 256, 4
-"""Reports that a device holds while its controller is away, and how many of those it then sends at
-once.
-"""
+"""How many reports a device holds while its controller is away, and then sends at once."""
 FREE_DEBT = 0.05
 """While the traffic's debt is below this limit, reports include all requests.
 
 The debt, 0..1, grows while traffic exceeds its goal.
 """
 SCARCE_S = 30.0
-"""The uplink counts as scarce for this long after it was congested, or a request had to wait for
-it.
-"""
+"""How long the uplink counts as scarce after it was congested, or a request had to wait for it."""
 SCARCE_SHARE = 0.01
 """The share of a scarce uplink that reports of all requests may take.
 
@@ -138,15 +135,18 @@ def take_records(
 
 
 class Outbox:
-    """Keeps the reports of ended requests while the controller is away, so that its counts and
-    records include the outage.
+    """Keeps the reports of ended requests while the controller is away.
+
+    The controller's counts and records thus include the outage.
     """
 
     def __init__(self) -> None:
         self.held: deque[tuple[float, DeviceReport]] = deque(maxlen=MAX_HELD)
         self._asked_at_s = math.inf
-        """When the first unanswered report was sent. inf: all are answered. -inf: the connection
-        has ended, so the controller is away.
+        """When the first unanswered report was sent.
+
+        It is inf if all are answered. It is -inf if the connection has ended, so that the
+        controller is away.
         """
 
     def on_response(self) -> None:
@@ -223,8 +223,9 @@ def summarise_outcome(request_id: int, outcome: Outcome, *, is_decided_once: boo
 
 
 class ServerReports(Extension):
-    """Reports a server's release and health to the controller at this address: once a second, and
-    when its releases change.
+    """Reports a server's release and health to the controller at this address.
+
+    It reports once a second, and whenever its releases change.
     """
 
     handles = (Rollout, ReleaseLoaded, ConnectionChanged, Tick)
@@ -298,8 +299,9 @@ class DeviceReports(Extension, RequestHook[DeviceRequest]):
         The next report with requests tells their number.
         """
         self._details_at_s = self._state_at_s = self._omitted_at_s = -math.inf
-        """When the budget next allows a report with requests, and one without; and when requests
-        were last left out.
+        """When the budget next allows a report with requests, and a report without them.
+
+        The third time is when requests were last left out.
         """
 
     def on_outcome(
@@ -308,35 +310,17 @@ class DeviceReports(Extension, RequestHook[DeviceRequest]):
         """Keep an ended request for the next report."""
         if not self._has_reader or caller.has_episode:
             return
-        if outcome.status == "bad_input" and (
-            request is None or request.observation is None or request.turn is None
-        ):
+        if outcome.status == "bad_input" and not _is_in_canary(request):
             # Only a canary counts it, because a broken model also fails on good inputs, or answers
             # them with NaN.
             return
 
-        record = Record(
-            request.request_id
-            if request is not None
-            else make_local_id(caller.number, outcome.request_id),
-            outcome,
-        )
+        if request is None:
+            record = Record(make_local_id(caller.number, outcome.request_id), outcome)
+        else:
+            record = Record(request.request_id, outcome)
         if request is not None and request.observation is not None:
-            digest = request.policy.digest if request.policy is not None else ""
-            record.origin = DecisionOrigin(
-                observation=request.observation,
-                reason=request.reason,
-                digest=digest,
-                turn=request.turn,
-            )
-            turn = self._releases.rollout.turn
-            if (
-                request.submit.is_second_choice
-                and turn
-                and turn.is_candidates
-                and request.hosted in self._node.models.in_use.values()
-            ):
-                record.origin = replace(record.origin, turn=turn.number, is_unfit=True)
+            record.origin = self._make_origin(request, request.observation)
             record.arrived_at_s = request.arrived_at_s
             record.is_decided_once = (
                 len(request.attempts) <= 1
@@ -349,6 +333,21 @@ class DeviceReports(Extension, RequestHook[DeviceRequest]):
             self.next_tick_at_s = 0.0
         elif self._candidate:
             self.report_at(self._reported_at_s + ROLLOUT_PERIOD_S)
+
+    def _make_origin(self, request: DeviceRequest, observation: Observation) -> DecisionOrigin:
+        """Describe how a request was decided: what the policy saw, and in which canary turn."""
+        digest = request.policy.digest if request.policy is not None else ""
+        origin = DecisionOrigin(
+            observation=observation, reason=request.reason, digest=digest, turn=request.turn
+        )
+
+        turn = self._releases.rollout.turn
+        if turn is None or not turn.is_candidates:
+            return origin
+        if request.submit.is_second_choice and request.hosted in self._node.models.in_use.values():
+            # The input does not fit the candidate, so the release in use has taken the request.
+            return replace(origin, turn=turn.number, is_unfit=True)
+        return origin
 
     def handle(self, event: Notice) -> Sequence[Instruction]:
         """Send the reports that are due, or bring the next one forward."""
@@ -493,7 +492,7 @@ class DeviceReports(Extension, RequestHook[DeviceRequest]):
 
     @property
     def drift(self) -> tuple[Drift, ...]:
-        """The drift that the fallbacks of the policies in use have detected, the most severe first."""
+        """The drift that the fallbacks of the policies in use have detected, most severe first."""
         parts = [
             part for policy in self._policies.present.values() for part in policy.fallback.drift
         ]
@@ -513,9 +512,7 @@ class DeviceReports(Extension, RequestHook[DeviceRequest]):
         return ()
 
     def _summarise_state(self, at_s: float) -> object:
-        """A value that differs whenever the state has changed in a way that the controller should
-        hear of at once.
-        """
+        """A value that changes with any state of which the controller should hear at once."""
         node = self._node
         routes = [(route.edge, route.state) for route in self._report_routes(at_s)]
         return (
@@ -602,3 +599,8 @@ def _is_slow_and_shared(up: Connection) -> bool:
     # A resting device is rarely counted.
     has_other_users = up.num_others > 0 or any(up.others_shares[:1])
     return has_other_users and up.estimate.rate_bytes_per_s < SLOW_BYTES_PER_S
+
+
+def _is_in_canary(request: DeviceRequest | None) -> bool:
+    """Whether a request was decided in a turn of a canary."""
+    return request is not None and request.observation is not None and request.turn is not None

@@ -81,8 +81,9 @@ class StartSlots(Struct, tag=True):
 
 
 class Poll(Struct, tag=True):
-    """Start the speed measurements that are due (`SpeedMeter.report_speeds`), and report the
-    status.
+    """Start the speed measurements that are due, and report the status.
+
+    See `SpeedMeter.report_speeds`.
     """
 
     may_repeat: bool = False
@@ -109,8 +110,9 @@ class EngineStatus(Struct):
 
 
 class WorkerStatus(Struct):
-    """The engines by key, the speeds by version, and the peak memory that the process has needed
-    beyond what it has inherited.
+    """The engines by key, the speeds by version, and the peak memory of the process.
+
+    The memory excludes what the process has inherited.
     """
 
     engines: dict[str, EngineStatus] = {}
@@ -167,16 +169,18 @@ class Channel:
         )
         self._flush()
 
-    def _flush(self, is_resumed: bool = False) -> None:
-        if is_resumed:
-            get_running_loop().remove_writer(self.socket)
+    def _flush(self) -> None:
         try:
             while self._unsent:
                 del self._unsent[: self.socket.send(self._unsent)]
         except BlockingIOError:
-            get_running_loop().add_writer(self.socket, self._flush, True)
+            get_running_loop().add_writer(self.socket, self._resume_flush)
         except ConnectionError:
             self._unsent.clear()
+
+    def _resume_flush(self) -> None:
+        get_running_loop().remove_writer(self.socket)
+        self._flush()
 
     def receive(self) -> Any:
         """The next message.

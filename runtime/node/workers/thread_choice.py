@@ -10,8 +10,9 @@ import statistics
 from collections import deque
 
 NUM_KEPT = 5
-"""Number of recent durations whose median is compared, kept separately for one thread and for
-several.
+"""The number of recent durations whose median is compared.
+
+They are kept separately for one thread and for several.
 """
 NUM_FIRST = 3
 """Number of runs with one thread, and with several, before the first choice."""
@@ -36,7 +37,7 @@ class ThreadChoice:
             return is_faster
         return not is_faster
 
-    def add(self, threaded: bool, took_s: float) -> None:
+    def add(self, took_s: float, *, threaded: bool) -> None:
         """Add the duration of a run."""
         self._took_s[threaded].append(took_s)
         self._num_runs += 1

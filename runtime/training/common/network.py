@@ -64,7 +64,7 @@ def make_job_network(job: FitJob) -> nn.Module:
     if facts.probe and not is_same_reply(probe_network(network, facts.input), facts.probe):
         raise InvalidModel(
             f"{job.network.factory} has the same layers here as on the trainer's host, but gives"
-            " other replies; copy its code from there"
+            " other predictions; copy its code from there"
         )
     return network
 
@@ -80,10 +80,10 @@ def make_server_network(prepare: Prepare) -> nn.Module:
 
 
 def load_weights(network: nn.Module, weights: np.ndarray, frozen: np.ndarray) -> None:
-    """Write the P trained values and running statistics, and the F frozen values, both float32,
-    into the network.
+    """Write the trained and the frozen values into the network.
 
-    Raises InvalidTensor.
+    `weights` has the P trained values and running statistics, and `frozen` the F frozen values.
+    Both are float32. Raises InvalidTensor.
     """
     if tensors := flat.list_frozen(network):
         flat.fill(tensors, frozen)
@@ -101,7 +101,7 @@ def fit_heads(
     """
     layers = dict(network.named_modules())
     if head_only:
-        network.requires_grad_(False)
+        network.requires_grad_(requires_grad=False)
 
     for name in heads:
         old = layers.get(name)
@@ -114,7 +114,7 @@ def fit_heads(
             network.set_submodule(
                 name, make_resized_layer(old, num_classes, has_bias=old.bias is not None)
             )
-        network.get_submodule(name).requires_grad_(True)
+        network.get_submodule(name).requires_grad_(requires_grad=True)
 
 
 def hash_layout(network: nn.Module) -> str:
@@ -163,12 +163,13 @@ def _make_preprocessing(facts: ModelFacts) -> Callable[[torch.Tensor], torch.Ten
 
 
 def return_logits(network: nn.Module, facts: ModelFacts) -> nn.Module:
-    """Add a hook so that the network returns a list with the logits of each exit, and return the
-    network.
+    """Add a hook that makes the network return a list of each exit's logits.
+
+    Returns the network.
     """
 
-    def convert(_module: nn.Module, _inputs: object, reply: Any) -> list[torch.Tensor]:
-        tensors = list(name_tensors(reply).values())
+    def convert(_module: nn.Module, _inputs: object, output: Any) -> list[torch.Tensor]:
+        tensors = list(name_tensors(output).values())
         exits = [tensors[place] for place in facts.outputs]
         if facts.has_softmax:
             return [scores.clamp(min=LEAST_PROBABILITY).log() for scores in exits]
@@ -226,9 +227,9 @@ def count_outcomes(
 ) -> np.ndarray:
     """Compare two versions by their logits [N, C]. Returns int64 [C, 4], a row for each class.
 
-    The columns count the examples that get the right reply from: neither version, only the new one,
-    only the old one, both. The old version never answers with one of `new_classes`. Their logits
-    come from random weights.
+    The columns count the examples that get a correct prediction from: neither version, only the new
+    one, only the old one, both. The old version never answers with one of `new_classes`. Their
+    logits come from random weights.
     """
     old = old.clone()
     old[:, new_classes] = -math.inf
@@ -238,7 +239,7 @@ def count_outcomes(
 
 
 def _find_right(logits: torch.Tensor, labels: np.ndarray) -> np.ndarray:
-    """Which answers are right, bool [N]. A reply whose logit is not finite is wrong."""
+    """Which predictions are correct, bool [N]. One whose logit is not finite is wrong."""
     highest, replies = logits.max(dim=1)
     return np.asarray(highest.isfinite().numpy() & (replies.numpy() == labels))
 

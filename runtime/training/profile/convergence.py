@@ -1,10 +1,12 @@
-"""Convergence model: the expected loss of federated averaging after rounds with any numbers of
-local steps (tau).
+"""A model of the convergence of federated averaging.
+
+It gives the expected loss after rounds with any numbers of local steps (tau).
 
     useful steps   s <- s + tau / (1 + (tau / half_tau) ^ saturation)
-    excess loss    e <- k e + (1 - k) excess (tau / REFERENCE_TAU) ^ excess_power,      k = exp(-tau / excess_steps)
-    loss           least_loss + (initial_loss - least_loss) / (1 + (s / knee_steps) ^ sharpness) ^
-                   decay + e
+    excess loss    e <- k e + (1 - k) excess (tau / REFERENCE_TAU) ^ excess_power,
+                   where k = exp(-tau / excess_steps)
+    loss           least_loss + e
+                   + (initial_loss - least_loss) / (1 + (s / knee_steps) ^ sharpness) ^ decay
 
 Clients with unequal data drift apart, which has two effects. The late steps of a long round help
 little. And long rounds leave an excess loss, which shorter ones remove again. The loss falls as a
@@ -34,8 +36,9 @@ REFERENCE_TAU = 100
 
 
 class PowerLaw(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
-    """A power law for a per-round quantity: scale * tau ^ of_tau * loss ^ of_loss, where loss is
-    the loss before the round.
+    """A power law for a quantity of each round: scale * tau ^ of_tau * loss ^ of_loss.
+
+    The loss is that before the round.
     """
 
     scale: float = 1.0
@@ -130,9 +133,8 @@ class ConvergenceModel(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown
         """Useful steps and excess loss after one more round. All arrays are [n]."""
         kept = np.exp(-taus / self.excess_steps)
         floor = self.excess * (taus / REFERENCE_TAU) ** self.excess_power
-        return useful_steps + taus / (
-            1 + (taus / self.half_tau) ** self.saturation
-        ), kept * excess + (1 - kept) * floor
+        gained_steps = taus / (1 + (taus / self.half_tau) ** self.saturation)
+        return useful_steps + gained_steps, kept * excess + (1 - kept) * floor
 
     def predict_loss(self, useful_steps: Array, excess: Array) -> Array:
         """Expected loss of the global weights."""

@@ -1,5 +1,6 @@
-"""Trainers of split learning jobs: the client model on devices, the server model on the split
-server.
+"""Trainers of split learning jobs.
+
+Devices train the client model, and the split server trains the server model.
 
 Every client starts a round with the same weights and its own velocities, on both sides, and the
 updates of all clients are averaged. This is SplitFedV1, and step by step equivalent to FedAvg with
@@ -9,7 +10,8 @@ its first attempt, so that no step counts twice.
 `part` is the weights of the layers before the cut. In a round:
     server   weights of the whole network -> part
     device   part -> activations                    then, tau times:
-    server   activations -> gradients               if the labels stay on the device: by way of logits and logit_gradients
+    server   activations -> gradients               if the labels stay on the device: by way of
+                                                    logits and logit_gradients
     device   gradients -> activations               after the last step: -> the trained part
     server   part -> update of the whole network
 
@@ -136,8 +138,9 @@ class SplitDevice:
         return done
 
     def _advance(self, task: SplitTask, step: int) -> SplitDone:
-        """Answer with the activations of this step or, after the last step, with the client's part
-        of the weights.
+        """Reply with this step's activations, or after the last step with the client's weights.
+
+        Those are only the client's part of the network.
         """
         if step == task.message.tau:
             self._half.save()

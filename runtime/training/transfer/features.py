@@ -23,8 +23,9 @@ from drlctl.runtime.training.common.network import get_device, slice_evaluation_
 
 
 def find_separable_head(job: FitJob, network: nn.Module, examples: Examples) -> nn.Linear | None:
-    """Return the head if the job trains nothing else and the head's output is the network's output;
-    otherwise None.
+    """Return the head if the job trains nothing else, and its output is the network's output.
+
+    Otherwise, it returns None.
     """
     if not job.head_only or len(job.model_facts.heads) != 1:
         return None
@@ -34,9 +35,9 @@ def find_separable_head(job: FitJob, network: nn.Module, examples: Examples) -> 
 
     # Try one example: the network must have one exit, call the head once, and return the head's
     # output unchanged.
-    reply, inputs = _run(network, head, examples.array[:1, 0])
+    outputs, inputs = _run(network, head, examples.array[:1, 0])
     with torch.no_grad():
-        if len(reply) == len(inputs) == 1 and torch.equal(head(inputs[0]), reply[0]):
+        if len(outputs) == len(inputs) == 1 and torch.equal(head(inputs[0]), outputs[0]):
             return head
         return None
 

@@ -3,7 +3,8 @@
 It encodes the gaps between indices: the distance to the previous index, minus one. The lowest `w`
 bits of each gap are written as they are, the rest in unary, as zeros followed by a one.
 
-    code    the low parts of the k gaps, w bits each | the k upper parts        lowest bit first, padded with zeros to whole bytes
+    code    the low parts of the k gaps, w bits each | the k upper parts;
+            lowest bit first, padded with zeros to whole bytes
     bits    at most k (w + 1) + (n - k) // 2^w
 
 Encoder and decoder both choose the `w` that minimises this bound, so it is not transmitted. If more
@@ -47,10 +48,9 @@ def write_mask(mask: np.ndarray) -> bytes:
 
 
 def read_mask(code: Frame, num_kept: int, num_elements: int) -> np.ndarray:
-    """Decode to bool [num_elements] with exactly `num_kept` true elements, num_kept <=
-    num_elements.
+    """Decode a mask, bool [num_elements], with exactly `num_kept` true elements.
 
-    Raises MalformedMessage.
+    `num_kept` must not exceed `num_elements`. Raises MalformedMessage.
     """
     if len(code) > bound_bytes(num_kept, num_elements):
         raise MalformedMessage(
