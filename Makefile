@@ -1,5 +1,6 @@
-# Two commands need nothing but python3 and make:  `make demo` and `make test`.
-# Each makes .venv when it is missing, and makes it up to date when the dependencies or drlctl's version changed.
+# The commands for working on drlctl. Run `make` to list them, and start with `make demo` or `make test`.
+# You need only python3 and make: a target creates .venv if it is missing, and updates it when the dependencies change.
+# The text after `##` is a target's line in that list.
 
 PYTHON ?= python3
 SEEDS ?= 20
@@ -7,10 +8,12 @@ LOWEST_EXTRAS ?= report
 LOWEST_TESTS := tests/test_platforms.py tests/runtime/storage/test_files.py tests/runtime/keys tests/runtime/transport
 VENV := .venv
 BIN := $(VENV)/bin
+# Empty files whose dates record the last installation. The demo needs fewer packages, so it has its own.
 STAMP := $(VENV)/.installed
 DEMO_STAMP := $(VENV)/.installed-demo
 OPENVINO := $(VENV)/openvino
-# The installation makes the links again that are missing, or are text files as in a zip archive.
+# drlctl/runtime and its three siblings are symbolic links to the top-level folders. A zip archive turns them into
+# text files, so a missing link triggers the installation, which restores it.
 MISSING_LINKS := $(foreach name,agents envs experiments runtime,$(if $(wildcard drlctl/$(name)/__init__.py),,link-$(name)))
 
 # One thread per process: two processes with two threads each on two cores are several times slower than with one each.
@@ -26,12 +29,12 @@ help:  ## show this
 
 demo: $(DEMO_STAMP)  ## the main job: train an agent, compare it with the baselines, and deploy it on live nodes
 	@echo "== drlctl demo $(ARGS)"
-	@# Its packages are not compiled yet, and each of its processes would compile torch again.
+	@# Allow Python to cache bytecode. Otherwise, each process of the demo would compile torch again.
 	@PYTHONDONTWRITEBYTECODE= $(BIN)/drlctl demo $(ARGS)
 
 test: $(STAMP)  ## all tests but the long ones
 	@echo "== pytest $(ARGS)"
-	@# The tests start hundreds of processes, which would each compile drlctl where PYTHONDONTWRITEBYTECODE is set.
+	@# Compile the bytecode once. The tests start hundreds of processes, which may not be allowed to cache it.
 	@$(BIN)/python -m compileall -q drlctl agents envs experiments runtime
 	@$(BIN)/python -m pytest -n 2 -m "not long" $(ARGS)
 
@@ -47,7 +50,7 @@ pages: $(STAMP)  ## the commands of the documentation, and the benchmarks, at a 
 	@echo "== the commands of all pages"
 	@DRLCTL_PAGES=all $(BIN)/python -m pytest tests/test_pages.py tests/benchmarks/test_smoke.py $(ARGS)
 
-soak: $(STAMP)  ## messages and faults from SEEDS=20 times as many seeds as in the tests
+soak: $(STAMP)  ## the randomised tests of messages and faults, with SEEDS=20 times as many seeds
 	@echo "== the tests of faults, with $(SEEDS) times the seeds"
 	@DRLCTL_SEEDS=$(SEEDS) $(BIN)/python -m pytest -n 2 tests/runtime/faults tests/drlctl/site/test_any_order.py $(ARGS)
 
@@ -89,7 +92,7 @@ kept: $(STAMP)  ## write this version's messages, model folder, bundle, profile 
 scorecard: $(STAMP)  ## rewrite tests/scorecard/scores.txt, and print how behaviour has changed
 	@$(BIN)/python -m tests.scorecard
 
-check: $(STAMP)  ## format, lint, types and the import rules
+check: $(STAMP)  ## check the format, lint rules, complexity, types and import rules
 	@echo "== ruff format"
 	@$(BIN)/ruff format --check --quiet .
 	@echo "== ruff check"
@@ -123,7 +126,7 @@ clean:  ## remove .venv, caches and build products; runs/ and the model cache st
 	rm -rf $(VENV) build dist docs/_build *.egg-info .mypy_cache .ruff_cache .pytest_cache .hypothesis .import_linter_cache
 	find . -name __pycache__ -type d -prune -exec rm -rf {} +
 
-# The packages of ONNX Runtime replace each other, so this one has a virtual environment of its own. All others come from .venv.
+# onnxruntime-openvino would overwrite onnxruntime, so it gets its own virtual environment. A .pth file adds the other packages of .venv.
 $(OPENVINO)/.installed: $(STAMP)
 	@echo "== installing onnxruntime-openvino into $(OPENVINO) (about 250 MB)"
 	@$(BIN)/python -m venv --clear $(OPENVINO)
@@ -141,7 +144,7 @@ $(STAMP) $(DEMO_STAMP): pyproject.toml constraints.txt drlctl/__init__.py $(MISS
 	@test -x $(BIN)/python || { echo "== making $(VENV) with $$($(PYTHON) -V)"; $(PYTHON) -m venv $(VENV); }
 	@test -x $(BIN)/pip || { echo "error: $(VENV) has no pip; on Debian: apt-get install python3-venv, then make clean" >&2; exit 1; }
 	@$(BIN)/python scripts/install.py --editable --fast $(EXTRAS)
-	@# Unlike pip, this uses all cores. The demo compiles only the modules that it imports.
+	@# Compile the installed packages on all cores, which pip would not do. The demo skips this, to start sooner.
 	@test $@ = $(DEMO_STAMP) || { echo "== compiling the packages"; \
 	  $(BIN)/python -W ignore -c 'import compileall; compileall.compile_dir("$(VENV)/lib", quiet=2, workers=0)'; }
 	@touch $@ $(DEMO_STAMP)

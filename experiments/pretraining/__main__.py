@@ -2,12 +2,14 @@
 
     python -m drlctl.experiments.pretraining [--traces FOLDER] [--rounds N]
 
-The network first imitates the queue price. Then PPO improves it in ever new random scenarios. The
-shipped weights come from three runs, each with --start from the last: 15, 12 and 36 million
-decisions. The scenarios and the ways to explore were improved between them, and only the last run
-had their present form. None had the rules of thumb in its action mask. The last weights are
-written into the package. Other random scenarios only show the progress, since one rare miss can
-dominate their mean.
+The network first imitates the queue price. Then PPO improves it in ever new random scenarios, and
+the last weights are written into the package. Other random scenarios only show the progress, since
+one rare miss can dominate their mean.
+
+The shipped weights come from four runs of 15, 12, 36 and 24 million decisions, each with --start
+from the one before. They are the mean of the last two runs' weights, because that kept the
+scorecard of the third and part of the fourth's gain in hard scenarios. The code changed between the runs, and only the last had its present form:
+`--seed 7 --rounds 90 --shown 100`, with measured traces.
 """
 
 from __future__ import annotations

@@ -381,7 +381,7 @@ METRICS: tuple[Metric, ...] = (
         name="fallbacks",
         compute=_make_count("fallback"),
         better="neither",
-        meaning="requests that the fallback decided because the policy did not, or not in time",
+        meaning="requests that the fallback decided because the policy failed or was too slow",
         shown_in=("policies",),
     ),
     Metric(

@@ -101,7 +101,8 @@ class RunFolder:
         self.episodes = path / "episodes.csv"
         self.traces = path / "traces.json"
         self.live = path / "live"
-        self.profiled = path / "profiled"
+        self.profiled = path / ("world" if (path / "world").is_dir() else "profiled")
+        """A site's run in the simulator that was fitted to it. Version 0.3.0 named it `world`."""
         self.training = path / "training"
         self.rounds = path / "rounds.jsonl"
         self.nodes = path / "nodes"

@@ -184,7 +184,6 @@ class PolicyStore(Protocol):
         max_drift: float,
         *,
         allowance: Allowance,
-        *,
         measured_power: ComputePower | None,
     ) -> DevicePolicy:
         """Make a released policy ready.

@@ -149,7 +149,7 @@ def check_clients(job: FitJob, clients: Sequence[EnrolledClient]) -> None:
             f"{', '.join(names)}: {reason}" for reason, names in names_by_reason.items()
         )
         raise InvalidInput(
-            f"{reasons}\nMend that, or train without these clients: name the others with --client"
+            f"{reasons}\nFix that, or train without these clients: name the others with --client"
         )
 
     absent = [client.name for client in clients if client.ready is None]

@@ -177,7 +177,7 @@ def _make_notes(
     ]
     if len(cuts) > 1 and min(cuts[1:]) > cuts[0]:
         notes.append(
-            "Every cut of this network has more bytes than its input:"
+            "Every partition point of this network has more bytes than its input:"
             f" {', '.join(f'{size / 1e3:.1f}' for size in cuts[1:])} kB against {cuts[0] / 1e3:.1f}"
             " kB."
         )

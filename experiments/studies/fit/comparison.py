@@ -104,7 +104,7 @@ class VersionComparison(msgspec.Struct, frozen=True):
         else:
             verdict = "is better"
         accuracies = f"{overall.new:.1%} of the held-out data, against {overall.old:.1%}"
-        parts = [f"{verdict} than the old one: it is right for {accuracies}", *self.gaps]
+        parts = [f"{verdict} than the old one: it is correct for {accuracies}", *self.gaps]
         if self.is_better and overall.low <= 0:
             parts.append(f"with {overall.num_examples} examples, that gain may be chance")
 

@@ -73,7 +73,7 @@ LEGEND = (
         ),
     ),
     ("kB", "bytes of frames, all clients and rounds together; raw: examples that left their owner"),
-    ("energy", "all devices, MODELLED; missing: answers that never arrived"),
+    ("energy", "all devices, MODELLED; missing: replies that never arrived"),
 )
 AIR_LEGEND = (
     "(modelled air)",
