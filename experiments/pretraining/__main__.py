@@ -8,8 +8,9 @@ one rare miss can dominate their mean.
 
 The shipped weights come from four runs of 15, 12, 36 and 24 million decisions, each with --start
 from the one before. They are the mean of the last two runs' weights, because that kept the
-scorecard of the third and part of the fourth's gain in hard scenarios. The code changed between the runs, and only the last had its present form:
-`--seed 7 --rounds 90 --shown 100`, with measured traces.
+scorecard of the third and part of the fourth's gain in hard scenarios. The code changed between the
+runs, and only the last had its present form: `--seed 7 --rounds 90 --shown 100`, with measured
+traces.
 """
 
 from __future__ import annotations

@@ -396,7 +396,7 @@ def test_the_state_summarises_the_alternatives() -> None:
 
 
 def test_more_cores_lower_the_load_of_a_machine() -> None:
-    """The device computes four requests at once. The edge has eight cores, and uses two for each."""
+    """The device has four cores. The edge has eight, and a request uses two of them."""
     cores = (Cores(4), Cores(8, speedup=2.0), Cores())
     observation = make_observation(trends=Trends(num_requests=50, gap_s=0.5, recent_gap_s=0.5))
     loads = [CANDIDATE[name] for name in ("device_load", "edge_load", "uplink_load")]
