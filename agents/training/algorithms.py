@@ -137,7 +137,7 @@ def make_dqn(
     return agent
 
 
-def fit_inputs(agent: BaseAlgorithm, num_steps: int = 64) -> None:
+def standardise_inputs(agent: BaseAlgorithm, num_steps: int = 64) -> None:
     """Standardise the inputs of an untrained agent by the observations of its first steps.
 
     Learning then starts new episodes.

@@ -34,10 +34,10 @@ from drlctl.agents.learned.network import NetworkShape, Weights, price_first_fea
 from drlctl.agents.training.algorithms import (
     ExploringDQN,
     PairedPPO,
-    fit_inputs,
     get_scorer,
     make_dqn,
     make_ppo,
+    standardise_inputs,
 )
 from drlctl.agents.training.configs import (
     TAU_PPO_CONFIG,
@@ -213,7 +213,7 @@ def train(
     env = _make_vector_env(request, profile, decisions)
     usual_cost = _find_usual_cost(held_out, env.cost_model, scores)
     start = load_pretrained_network(env.cost_model) if fine_tune else None
-    agent = make_agent(_wrap(env, config, usual_cost), config, seed, start)
+    agent = make_agent(_make_request_env(env, config, usual_cost), config, seed, start)
 
     has_job = env.cost_model.job is not None
     fixed_tau = None
@@ -372,7 +372,9 @@ def _count_held_out(scenario: Scenario, num_steps: int) -> int:
     return min(most, max(FEWEST_HELD_OUT, num_steps // (2 * scenario.num_requests)))
 
 
-def _wrap(env: OffloadVectorEnv, settings: PPOConfig | DQNConfig, usual_cost: float) -> SB3VecEnv:
+def _make_request_env(
+    env: OffloadVectorEnv, config: PPOConfig | DQNConfig, usual_cost: float
+) -> SB3VecEnv:
     """The environment in which the policy for requests learns.
 
     `usual_cost` is the queue price's mean cost of a request.
@@ -383,9 +385,9 @@ def _wrap(env: OffloadVectorEnv, settings: PPOConfig | DQNConfig, usual_cost: fl
     miss_cost = price_miss(cost_model.objective, cost_model.deadline_s)
     unit = (usual_cost + LEAST_RISK * miss_cost) / USUAL_COST
 
-    group_size = math.gcd(env.num_envs, GROUP_SIZE) if isinstance(settings, PPOConfig) else 1
+    group_size = math.gcd(env.num_envs, GROUP_SIZE) if isinstance(config, PPOConfig) else 1
     request_env = RequestEnv(env, cost_model, group_size)
-    return scale_rewards(request_env, settings.reward_scale / unit, usual_cost)
+    return scale_rewards(request_env, config.reward_scale / unit, usual_cost)
 
 
 def _open_folder(folder: TrainingFolder, request: RunRequest, *, resume: bool) -> None:
@@ -443,6 +445,8 @@ def make_agent(
 ) -> PPO | ExploringDQN:
     """PPO for a PPOConfig, DQN for a DQNConfig. Without `start`, the weights are random.
 
+    It steps `env` briefly, to standardise the network's inputs.
+
     Raises InvalidConfig if `start` has another shape than the configured network.
     """
     agent: PPO | ExploringDQN
@@ -450,7 +454,7 @@ def make_agent(
         agent = make_ppo(env, config, seed, PairedPPO)
     else:
         agent = make_dqn(env, config, seed)
-    fit_inputs(agent)
+    standardise_inputs(agent)
     if start is None:
         return agent
 

@@ -21,9 +21,12 @@ JOB_QUANTITIES = {
 """Term of the training job -> its quantity, which is a function and has no docstring."""
 
 METRICS_TEXT = """\
-`drlctl evaluate`, `report`, `demo` and `techniques` compute these metrics for each policy.
-Tables use the units below. `summary.json` in the folder of a run has the metrics under their
-keys, in SI units. A latency percentile among the SLO misses is `null` there."""
+`drlctl evaluate`, `report` and `demo` compute these metrics for each policy. Tables use the units
+below. `summary.json` in the folder of a run has the metrics under their keys, in SI units. A
+latency percentile among the SLO misses is `null` there.
+
+Only `drlctl study techniques` reports `memory_used_bytes`, `reused_fraction` and
+`sim_latency_abs_pct_error`. It writes its results to `techniques.json`."""
 
 
 def metrics_page() -> str:

@@ -1,8 +1,8 @@
 """The price of the time that later requests wait because of a decision.
 
 A request that waits is slower, and may have to take a worse decision. It seldom misses its
-deadline, because it can go elsewhere. So the price of a second grows only with the root of the
-price of a miss, and with the number of requests that will meet the backlog.
+deadline, because it can go elsewhere. So the price of a second grows more slowly than the price of
+a miss. It also grows with the number of requests that will meet the backlog.
 
 The device is the last resort of every request. So its price grows with the full price of a miss as
 its backlog nears the deadline. The prices of device and edge have upper limits, so that an
@@ -151,6 +151,7 @@ class DelayPrice:
             imposed_s[2] * per_s[2],
         ]
 
+        # Limit the prices of device and edge to a share of what their time could save.
         for queue, times_s, whole_s, saved in self._limits:
             saved_per_s = np.maximum.reduce((saved + goal_price) / whole_s)
             np.minimum(prices[queue], times_s * (OF_SAVING * saved_per_s), out=prices[queue])

@@ -71,7 +71,11 @@ and too low a guess keeps them on the device.
 
 
 def assume_downlink(link: LinkView, response_bytes: int) -> LinkView:
-    """The link, with an assumed sending time if no measurement covers so large a response."""
+    """The link, with an assumed sending time for a large response that no measurement covers.
+
+    A response is large above LARGE_RESPONSE_BYTES.
+    """
+    # A measurement covers responses of up to twice its size.
     covered_bytes = 2 * link.response_bytes if link.response_s else 0
     if response_bytes <= max(LARGE_RESPONSE_BYTES, covered_bytes):
         return link

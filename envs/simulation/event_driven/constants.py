@@ -112,7 +112,9 @@ class SimulationConstants:
         return other
 
     def _find_fixed_fractions(self, tier: Tier) -> dict[str, float]:
-        """Variant -> fixed fraction of a batch's time; empty if the tier forms no batches.
+        """For each variant, the share of a request's time that a batch takes only once.
+
+        The result is empty if the tier forms no batches.
 
         Raises InvalidProfile if neither the scenario nor the profile has it.
         """

@@ -295,7 +295,11 @@ class Dispatcher:
     def _choose_hedge_at_s(
         self, request: DeviceRequest, attempt: Attempt, peer: Peer | None, at_s: float
     ) -> float:
-        """When an attempt counts as at risk. One that stays on the device never does."""
+        """When an offload counts as at risk, so that its request may get a second attempt.
+
+        That is usually halfway between its expected response and the last moment at which the
+        device could still compute the request itself. It is never for an attempt on the device.
+        """
         if peer is None or attempt.plan.top == DEVICE:
             return math.inf
 

@@ -194,7 +194,7 @@ class TenantQueue:
         self.late.jobs = [each for each in self.late.jobs if each.job.request_id != request_id]
 
     def clear_waiting(self) -> None:
-        """Remove all waiting jobs, and reset rate limits and shares. Running jobs continue."""
+        """Remove the waiting jobs, and reset rate limits and shares. Running and late jobs stay."""
         self._fair = MemberQueue(self._tenancy)
         self._quotas = {name: Quota(tenant) for name, tenant in self._tenants.items()}
         self.next_start_at_s = math.inf
@@ -361,9 +361,12 @@ class TenantQueue:
         return batch
 
     def _find_start_s(self, batch: list[Waiting], at_s: float) -> float:
-        """Until when a batch waits for more jobs, or for room in an accelerator."""
+        """Until when a batch waits for more jobs, or for room in an accelerator.
+
+        The result is in the past if it need not wait.
+        """
         capacity = batch[0].capacity
-        if batch[0].key is None:
+        if batch[0].key is None:  # the job cannot be batched
             return self.pool.find_job_start_s(capacity, batch[0].work_s, at_s)
         until_s = self.pool.find_batch_start_s(capacity, batcher.sum_work_s(batch), at_s)
         if len(batch) < self.num_waiting:
