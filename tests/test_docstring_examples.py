@@ -74,6 +74,8 @@ def test_a_function_describes_its_arguments_and_has_an_example(name: str) -> Non
 
 def test_classes_and_methods_with_args_name_all_their_parameters() -> None:
     for name, documented in PUBLIC.items():
+        if documented is drlctl.Policy:  # a protocol, which describes the user's constructor
+            continue
         if arguments := list_documented_arguments(documented):
             assert arguments == list_parameters(documented), name
 

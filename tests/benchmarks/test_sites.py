@@ -258,8 +258,7 @@ def test_large_responses_return_after_a_dip_although_small_ones_keep_the_route_b
 
 
 def test_refusals_do_not_hide_how_late_an_overloaded_server_is() -> None:
-    site = draw_site(100175)
-    hard, soft = (
-        play_drlctl(site._replace(has_hard_deadlines=is_hard), seed=6) for is_hard in (True, False)
-    )
-    assert soft.compute_on_time_percent() >= hard.compute_on_time_percent() - 3
+    """About 33 % are on time. If a quick refusal counted like a quick response, 27 % would be."""
+    site = draw_site(100175)._replace(has_hard_deadlines=False)
+    on_time = [play_drlctl(site, seed=seed).compute_on_time_percent() for seed in (6, 7, 8)]
+    assert fmean(on_time) > 30

@@ -58,7 +58,7 @@ def test_the_interval_by_hand() -> None:
 def test_clients_that_agree_on_a_gain_release(num_clients: int) -> None:
     comparison = judge(*[[IMPROVED, UNCHANGED]] * num_clients)
     assert comparison.is_better
-    assert comparison.describe().endswith("right for 100.0% of the held-out data, against 83.3%")
+    assert comparison.describe().endswith("correct for 100.0% of the held-out data, against 83.3%")
 
 
 @pytest.mark.parametrize(("row", "after"), [((0, 0, 1, 99), "99.0%"), ((0, 0, 0, 100), "100.0%")])
