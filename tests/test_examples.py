@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import os
+import re
 import shutil
 import subprocess
 import sys
@@ -27,12 +28,8 @@ OLD_RUN = Path(__file__).parent / "experiments" / "old_run"
 def test_every_example_is_tested() -> None:
     """A new script needs a test here."""
     text = Path(__file__).read_text(encoding="utf-8")
-    untested = [
-        path.stem
-        for path in (ROOT / "examples").glob("*.py")
-        if f'run_example("{path.stem}"' not in text
-    ]
-    assert untested == []
+    tested = set(re.findall(r'run_example\(\s*"(\w+)"', text))
+    assert {path.stem for path in (ROOT / "examples").glob("*.py")} <= tested
 
 
 def test_the_loop_of_the_readme(capsys: pytest.CaptureFixture[str]) -> None:

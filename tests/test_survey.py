@@ -43,7 +43,7 @@ SURVEY = (
 """Source: Zhou et al., Proceedings of the IEEE, 2019, sections III to V."""
 TINY = """name = "tiny"
 topology = { telemetry_period_s = 0.05, decision_budget_s = 2.0 }
-techniques.image_codecs = []
+codecs = []
 workload = { deadline_s = 10.0, rate_per_s = 40.0, burst_rate_per_s = 40.0, num_requests = 30 }
 evaluation = { seeds = [5], num_requests = 3, max_repeats = 0, keep_awake = false }
 fit = { rounds = 2, tau.tau = 1, data.num_clients = 3 }

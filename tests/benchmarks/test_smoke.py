@@ -209,7 +209,7 @@ def tiny_scenarios(run: Run) -> Callable[..., dict[str, ProfiledScenario]]:
 
 def test_pretrained(run: Run) -> None:
     tiny = SimpleNamespace(
-        profiled=DrawnScenario(
+        drawn=DrawnScenario(
             *resolve("tiny.toml", None),
             build_action_set_costs(*resolve("tiny.toml", None)).decisions,
         )

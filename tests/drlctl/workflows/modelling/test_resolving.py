@@ -190,7 +190,7 @@ def test_a_decoder_is_refused(tmp_path: Path) -> None:
 @pytest.mark.skipif(shutil.which("curl") is None, reason="needs curl")
 @pytest.mark.parametrize(
     ("graph", "host", "field"),
-    [(IMAGES, "127.0.0.1", "prediction_type"), (NUMBERS, "0.0.0.0", "outputs")],
+    [(IMAGES, "127.0.0.1", "prediction"), (NUMBERS, "0.0.0.0", "outputs")],
     ids=["jpeg", "json"],
 )
 def test_the_curl_line_of_up_works(graph: str, host: str, field: str, tmp_path: Path) -> None:
@@ -240,8 +240,7 @@ def test_python_adds_and_serves_a_model_and_a_folder_is_inferred(
         assert client.describe("second").model == "second"
 
     assert [prediction.prediction for prediction in predictions] == ["blue"] * 4 + ["red"] * 4
-    assert [json.loads(line).get("prediction_type") for line in lines] == [None] + ["blue"] * 4 + [
-        "red"
-    ] * 4
+    printed = [json.loads(line).get("prediction") for line in lines]
+    assert printed == [None] + ["blue"] * 4 + ["red"] * 4
     assert repr(predictions[0]).startswith("<InferenceResponse blue 9")
     assert not (tmp_path / "site/up/site").exists()

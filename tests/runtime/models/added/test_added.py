@@ -163,7 +163,7 @@ def colours_graph(
         helper.make_node("Concat", ["sizes", "rest"], ["target"], axis=0),
         helper.make_node("Reshape", ["d", "target"], ["e"]),
         helper.make_node("MatMul", ["e", "last"], ["f"]),
-        helper.make_node("Softmax", ["f"], ["prediction_type"], axis=1),
+        helper.make_node("Softmax", ["f"], ["prediction"], axis=1),
     ]
     tensors = [numpy_helper.from_array(array, name) for name, array in arrays.items()]
     inputs = [helper.make_tensor_value_info("image", TensorProto.FLOAT, shape)]
@@ -171,7 +171,7 @@ def colours_graph(
         helper.make_tensor_value_info(tensor.name, tensor.data_type, tensor.dims)
         for tensor in tensors
     ]
-    prediction = helper.make_tensor_value_info("prediction_type", TensorProto.FLOAT, [batch, 3])
+    prediction = helper.make_tensor_value_info("prediction", TensorProto.FLOAT, [batch, 3])
     graph = helper.make_graph(nodes, "colours", inputs, [prediction], initializer=tensors)
     return helper.make_model(graph, opset_imports=[helper.make_opsetid("", opset)], ir_version=6)
 

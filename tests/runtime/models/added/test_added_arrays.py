@@ -67,7 +67,7 @@ def votes_graph() -> onnx.ModelProto:
         helper.make_node("Unsqueeze", ["d", "last_axis"], ["e"]),
         helper.make_node("Mul", ["c", "e"], ["f"]),
         helper.make_node("ReduceSum", ["f", "time_axis"], ["g"], keepdims=0),
-        helper.make_node("MatMul", ["g", "weight"], ["prediction_type"]),
+        helper.make_node("MatMul", ["g", "weight"], ["prediction"]),
     ]
     arrays = {
         "topics": TOPICS,
@@ -80,9 +80,7 @@ def votes_graph() -> onnx.ModelProto:
         helper.make_tensor_value_info(name, TensorProto.INT64, ["N", "T"])
         for name in ("attention_mask", "input_ids")
     ]
-    prediction = helper.make_tensor_value_info(
-        "prediction_type", TensorProto.FLOAT, ["N", NUM_CLASSES]
-    )
+    prediction = helper.make_tensor_value_info("prediction", TensorProto.FLOAT, ["N", NUM_CLASSES])
     graph = helper.make_graph(nodes, "votes", inputs, [prediction], initializer=tensors)
     return helper.make_model(graph, opset_imports=[helper.make_opsetid("", 13)], ir_version=8)
 
