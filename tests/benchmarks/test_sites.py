@@ -22,6 +22,7 @@ from benchmarks.serving.sites.nodes import SiteNodes, play_drlctl
 from benchmarks.serving.sites.physics import SitePhysics
 from benchmarks.serving.sites.rival import RivalSettings, play_rival, tune_rival
 from benchmarks.serving.sites.spec import Disturbance, Hardware, ModelSpec, SiteSpec
+from drlctl.runtime.messages import ANSWERED
 
 pytestmark = pytest.mark.slow
 
@@ -255,6 +256,23 @@ def test_large_responses_return_after_a_dip_although_small_ones_keep_the_route_b
         play_drlctl(site, seed=1).compute_on_time_percent(from_s)
         >= calm.compute_on_time_percent(from_s) - 3
     )
+
+
+def test_late_work_of_a_fleet_does_not_take_over_its_shared_uplink() -> None:
+    """24 devices send 2.4 times the link's capacity. With hard deadlines, 21 % are on time."""
+    site = draw_site(150150)._replace(slo_s=0.3, has_hard_deadlines=False)
+    assert play_drlctl(site, seed=1).compute_on_time_percent() > 15
+
+
+def test_a_fleet_with_an_impossible_slo_still_gets_late_responses() -> None:
+    site = draw_site(150150)
+    light_rates_per_s = tuple(rate / 4 for rate in site.rates_per_s)
+    site = site._replace(rates_per_s=light_rates_per_s, slo_s=0.1, has_hard_deadlines=False)
+    physics = SitePhysics(site, seed=1)
+    nodes = SiteNodes(physics)
+    physics.run(nodes.submit)
+    assert physics.compute_on_time_percent() < 5
+    assert fmean(outcome.status in ANSWERED for outcome in nodes.outcomes) > 0.95
 
 
 def test_refusals_do_not_hide_how_late_an_overloaded_server_is() -> None:

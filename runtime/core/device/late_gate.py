@@ -2,7 +2,9 @@
 
 Each new miss closes the link to late work for a while. So in lasting overload no late work is sent,
 and late work that causes misses slows itself down. If the servers have answered no request on time
-lately, there is nothing to protect, and the link stays open for short transfers.
+lately, there is nothing to protect, and the link stays open for short transfers. A device that
+shares its server cannot see the others' responses. So it protects them for as long as it still
+offloads requests that might be on time.
 
 A transfer that would take too much of the other requests' slack follows the same rule as a long
 late job on an accelerator (queue/late_queue.py). It waits for a quiet time, or goes at a low rate.
@@ -59,6 +61,10 @@ class LateGate:
         self._offloaded_at_s = at_s
         self._pause_s = PAUSE_FACTOR * shared_s
         self._slack_s = attempt.request.deadline_s - attempt.estimate.least_s
+        if num_others:
+            # Otherwise each device without a timely response would fill a shared link with late
+            # work, and so keep all others from getting one.
+            self._protected_until_s = at_s + PROTECTED_S
 
     def note_timely_response(self, at_s: float) -> None:
         """A server has answered a request within its SLO."""
