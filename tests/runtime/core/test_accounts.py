@@ -179,3 +179,13 @@ def test_the_price_of_a_tiny_energy_fits_into_a_message() -> None:
     balance = open_accounts(energy_joules=1e-7)
     accounts.charge_energy(balance, 1e-7, is_computed=True)
     assert msgspec.convert(accounts.compute_prices(balance)[2], Price) > 0
+
+
+def test_degraded_responses_leave_the_window_after_a_period() -> None:
+    balance = open_accounts()
+    accounts.count_response(balance, is_degraded=True)
+    accounts.advance(balance, 900)
+    assert (balance.degraded.total, balance.responses.total) == (1, 1)
+
+    accounts.advance(balance, 200)
+    assert (balance.degraded.total, balance.responses.total) == (0, 0)

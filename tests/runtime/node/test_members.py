@@ -75,3 +75,37 @@ def test_more_tenants_and_earlier_deadlines_earn_a_member_no_larger_share() -> N
     fates = simulate(OneModelQueue(1000, tenancy), [*greedy, *modest])
     first = sorted(fates, key=lambda fate: fate.started_at_s)[:100]
     assert sum(fate.arrival.member == "modest" for fate in first) == pytest.approx(50, abs=3)
+
+
+def test_removing_an_edge_drops_the_work_that_it_has_forwarded() -> None:
+    cloud = server_of(make_spec("cloud"), HostedModels([tiny_manifest()]), None, Downstream())
+    event = work(0, 1.0, (0, 0), 0)
+    forwarded = replace(event.message, member="camera")
+    assert runs(cloud.handle(replace(event, member="edge", message=forwarded)))
+
+    assert cloud.handle(Revoked(member="edge", at_s=1.01)) == [CancelRun(0)]
+    assert not cloud.node.pipeline.requests
+
+
+def test_a_full_tenant_does_not_displace_the_late_work_of_another() -> None:
+    """Each tenant has room for two inputs of four bytes."""
+    tenancy = TenancyConfig(tenants=(TenantConfig(name="full"), TenantConfig(name="other")))
+    spec = replace(make_spec("edge", max_waiting=100), max_input_bytes=16, tenancy=tenancy)
+    edge = server_of(spec, HostedModels([tiny_manifest()]), None, Downstream())
+    for request_id, tenant in enumerate(["full", "full", "other", "full"]):
+        event = work(request_id, 1.0, (0, 3), 0, budget_s=30)
+        message = replace(event.message, tenant=tenant, is_late=tenant == "other")
+        edge.handle(replace(event, message=message))
+
+    held = [request.tenant for request in edge.node.pipeline.requests.values()]
+    assert held == ["full", "full", "other"]
+
+
+@pytest.mark.parametrize(("is_late", "expected_load"), [(False, 0.031), (True, 0.0)])
+def test_late_work_is_no_load_for_other_devices(*, is_late: bool, expected_load: float) -> None:
+    """The model takes 31 ms, and the load is measured over one second."""
+    edge = make_edge()
+    edge.node.down.register(b"light", 0.5)
+    send(edge, "busy", 0, is_late=is_late)
+    load = edge.node.down.measure_others_load(b"light", 1.5, is_probe=False)
+    assert load == pytest.approx(expected_load)

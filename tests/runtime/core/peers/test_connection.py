@@ -192,3 +192,16 @@ def test_a_peer_that_acknowledges_nothing_fills_no_memory() -> None:
     up = connection()
     sizes = [give(up, 2**20 + number, 1.0) for number in range(MAX_TRANSFERS + 5)]
     assert sum(each.num_bytes for each in up.list_transfers()) == sum(sizes[5:])
+
+
+def test_a_server_that_has_stopped_gets_work_again_after_its_restart() -> None:
+    up = connection()
+    up.note_message(1.0)
+    up.on_leaving()
+    up.note_message(1.1)
+    assert not up.takes_work
+
+    up.note_change(ConnectionChanged(source="up", peer=b"", change="closed", at_s=2.0))
+    up.note_change(ConnectionChanged(source="up", peer=b"", change="opened", at_s=3.0))
+    up.note_message(3.1)
+    assert up.takes_work

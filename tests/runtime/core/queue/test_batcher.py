@@ -227,3 +227,12 @@ def test_batching_never_takes_longer(jobs: list[tuple[str, Segment]], max_batch:
         max((fate.ended_at_s for fate in fates), default=0)
         <= max((fate.ended_at_s for fate in plain), default=0) + 1e-9
     )
+
+
+def test_a_batch_stays_on_time_for_its_most_urgent_job() -> None:
+    """Two jobs take 1.6 s, and three would take 2.2 s. The second tenant's has only 2 s."""
+    queue = make_queue("abc", max_batch=3, max_stretch_s=10.0)
+    offer(queue, [("a", KEY)], left_s=10.0)
+    offer(queue, [("b", KEY)], left_s=2.0, first_id=1)
+    offer(queue, [("c", KEY)], left_s=10.0, first_id=2)
+    assert start(queue) == [0, 1]

@@ -660,3 +660,11 @@ def finish(
     return outcome_of(
         device.handle(msgspec.structs.replace(done, error="broken") if fails else done)
     )
+
+
+def test_a_demand_for_an_exact_response_bypasses_the_caches() -> None:
+    device = caching_device()
+    compute_on_device(device, 1, 1.0, image())
+    event = submit_image(2, 2.0, image(), decision((3, 3)))
+    exact = msgspec.structs.replace(event.message, exact=True)
+    assert len(runs(settle(device, msgspec.structs.replace(event, message=exact)))) == 1
