@@ -108,6 +108,7 @@ class OffloadEnv(gymnasium.Env[FeatureDict, Action]):
         system: System,
         cost_model: CostModel,
         *,
+        all_decisions: CostModel | None = None,
         shaping: bool = True,
         expected_error: bool = True,
         own_price: OwnPrice | None = None,
@@ -119,6 +120,8 @@ class OffloadEnv(gymnasium.Env[FeatureDict, Action]):
         Args:
             system: The live nodes or the simulator.
             cost_model: The actions, and the objective.
+            all_decisions: The cost model of all allowed decisions. It has the expected error of a
+                failover whose decision is no action.
             shaping: Whether a request is charged when it is decided, rather than when it ends.
             expected_error: Whether a wrong prediction counts by its probability, rather than by
                 comparison with its label.
@@ -137,7 +140,9 @@ class OffloadEnv(gymnasium.Env[FeatureDict, Action]):
         self._renderer = Renderer(render_mode) if render_mode is not None else None
         self._rules = OwnerRules(cost_model)
         self._shaping = shaping
-        self._rewards = Rewards(cost_model, own_price, expected_error=expected_error)
+        self._rewards = Rewards(
+            cost_model, own_price, expected_error=expected_error, all_decisions=all_decisions
+        )
         self._encoder = Encoder(cost_model)
         self._view = make_view(cost_model, view)
         self.observation_space = self._view.space

@@ -44,14 +44,23 @@ from drlctl.envs.objective import (
 from drlctl.envs.observation_batch import FloatArray, RawState
 from drlctl.envs.system import SystemStep
 from drlctl.runtime.artifacts.losses import CASCADE
-from drlctl.runtime.messages import Outcome
+from drlctl.runtime.messages import Decision, Outcome
 
 
 class Rewards:
-    """Prices the requests of one episode after another."""
+    """Prices the requests of one episode after another.
+
+    `all_decisions` has the expected errors of the decisions that a failover takes, which need not
+    be actions.
+    """
 
     def __init__(
-        self, cost_model: CostModel, own_price: OwnPrice | None, *, expected_error: bool
+        self,
+        cost_model: CostModel,
+        own_price: OwnPrice | None,
+        *,
+        expected_error: bool,
+        all_decisions: CostModel | None = None,
     ) -> None:
         self._predictor = Predictor(cost_model)
         self._price: OwnPrice = own_price or partial(price_terms, cost_model.objective)
@@ -62,17 +71,8 @@ class Rewards:
         self._terms = dict.fromkeys(miss_terms if own_price else TERMS, 0.0)
         """The terms that every step reports, each with the value 0."""
 
-        paths = zip(
-            cost_model.exit_path_decision,
-            cost_model.exit_path_exit,
-            cost_model.expected_error,
-            strict=True,
-        )
-        self._errors = {
-            (cost_model.decisions[owner], exit): error
-            for owner, exit, error in paths
-            if expected_error
-        }
+        errors = _map_errors(all_decisions or cost_model) | _map_errors(cost_model)
+        self._errors = errors if expected_error else {}
         """The expected error of each decision and exit. Where there is none, the label counts."""
         self._first_step_errors = cost_model.first_step_errors if expected_error else {}
         self.prepaid: dict[int, float] = {}
@@ -140,8 +140,8 @@ class Rewards:
     def _measure(self, outcome: Outcome) -> OutcomeQuantities:
         """Return the quantities of an ended request, with its expected error if that counts.
 
-        A reused response always counts with its measured error. So does that of a backup which is
-        no action.
+        A reused response always counts with its measured error. So does that of a decision which
+        neither cost model has.
         """
         if outcome.decision is None or outcome.exit is None or outcome.reused != "no":
             return OutcomeQuantities(outcome)
@@ -150,6 +150,17 @@ class Rewards:
         if outcome.losses.endswith(CASCADE):
             return OutcomeQuantities(outcome, self._first_step_errors.get(decision))
         return OutcomeQuantities(outcome, self._errors.get((decision, outcome.exit)))
+
+
+def _map_errors(cost_model: CostModel) -> dict[tuple[Decision, int], float]:
+    """Map each decision and exit to its expected error."""
+    paths = zip(
+        cost_model.exit_path_decision,
+        cost_model.exit_path_exit,
+        cost_model.expected_error,
+        strict=True,
+    )
+    return {(cost_model.decisions[owner], exit): error for owner, exit, error in paths}
 
 
 class Prepayments:

@@ -81,6 +81,7 @@ def make_sim(
     return OffloadEnv(
         EventSystem(scenario, profile, split=split),
         build_action_set_costs(scenario, profile, split, decisions),
+        all_decisions=build_cost_model(profile, scenario, split=split),
         **options,
     )
 
@@ -370,11 +371,15 @@ def make_live_devices(
     """
     scenario, profile = load_pair(scenario, profile, model)
     cost_model = build_action_set_costs(scenario, profile, "validation", decisions)
+    all_decisions = build_cost_model(profile, scenario, split="validation")
 
     first = launch_live(scenario, profile=profile, split=split, waits=waits)
     try:
         systems = (first, *first.other_devices)
-        return [OffloadEnv(system, cost_model, **options) for system in systems]
+        return [
+            OffloadEnv(system, cost_model, all_decisions=all_decisions, **options)
+            for system in systems
+        ]
     except BaseException:
         first.close()
         raise

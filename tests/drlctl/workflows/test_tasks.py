@@ -139,7 +139,7 @@ def test_the_score_is_that_of_the_single_environment(task_id: str) -> None:
     )
 
 
-@pytest.mark.parametrize("task_id", ["drlctl/Placement-v0", "drlctl/EarlyExit-v0", AGGREGATION])
+@pytest.mark.parametrize("task_id", TASKS)
 def test_the_single_and_the_vector_environment_have_the_same_reward_in_each_step(
     task_id: str,
 ) -> None:
