@@ -121,7 +121,7 @@ class OffloadEnv(gymnasium.Env[FeatureDict, Action]):
             system: The live nodes or the simulator.
             cost_model: The actions, and the objective.
             all_decisions: The cost model of all allowed decisions. It has the expected error of a
-                failover whose decision is no action.
+                failover whose decision is not an action.
             shaping: Whether a request is charged when it is decided, rather than when it ends.
             expected_error: Whether a wrong prediction counts by its probability, rather than by
                 comparison with its label.

@@ -1,7 +1,4 @@
-"""What a model remembers for the next `drlctl models add`.
-
-That is the file that owns its name, and its options.
-"""
+"""The source file and the options of an added model, kept for the next `drlctl models add`."""
 
 from __future__ import annotations
 

@@ -1,1 +1,1 @@
-"""What all architectures share: roles, sending, progress, local steps, and checkpoints."""
+"""Shared code of all training jobs: roles, sending, progress, local steps and checkpoints."""
