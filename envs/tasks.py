@@ -61,7 +61,7 @@ class Task(NamedTuple):
 
     @property
     def live_id(self) -> str:
-        """The id of its twin on live nodes."""
+        """The id of its version on live nodes."""
         return f"drlctl/{self.name}Live-v{self.version}"
 
 

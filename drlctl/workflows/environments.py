@@ -104,7 +104,7 @@ def make_sim_vec(
 def make_task(
     task_id: str, scenario: AnyScenario | None = None, *, live: bool = False, **options: Any
 ) -> gymnasium.Env[Any, Any]:
-    """Make the environment of a benchmark task, or its twin on live nodes.
+    """Make the environment of a benchmark task, or its version on live nodes.
 
     Args:
         task_id: The task's id, such as "drlctl/EarlyExit-v0".

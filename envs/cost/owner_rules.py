@@ -1,12 +1,12 @@
 """Enforces the owner's rules in episodes.
 
-A forbidden decision is replaced by its twin, the nearest allowed action.
+A forbidden decision is replaced by its substitute, the nearest allowed action.
 
 The rules are a request's limits on privacy and on losses, and the contract of graceful degradation
 (rules 2 to 4 in action_mask.py). An unreachable tier breaks none of them, so the device gets such a
 decision, and fails over.
 
-The twin does not depend on any cost. So a policy cannot have a heuristic decide for it by choosing
+The substitute does not depend on any cost. So a policy cannot have a heuristic decide for it by choosing
 forbidden decisions.
 """
 
@@ -38,7 +38,7 @@ class OwnerRules:
     Use one instance per thread, because the predictor reuses its buffers.
 
     Args:
-        actions: The K actions. They are the twins, and degradation is necessary if none of the more
+        actions: The K actions. They are the substitutes, and degradation is necessary if none of the more
             accurate ones suffices.
         choices: The D decisions, which include the actions. By default they are only those.
     """
@@ -55,12 +55,12 @@ class OwnerRules:
             self._loss_levels == LossLevel.DEGRADED, choices.mean("expected_error"), NOT_DEGRADED
         )
         """[D] the expected error of each degraded decision, and NOT_DEGRADED for the others."""
-        self._ranks = self._rank_twins()
+        self._ranks = self._rank_substitutes()
 
     def enforce(
         self, raw: RawState, chosen: NDArray[np.int64], mask: BoolArray | None = None
     ) -> NDArray[np.int64]:
-        """Replace each forbidden decision by its twin.
+        """Replace each forbidden decision by its substitute.
 
         If no action is allowed, the decision stays, and the device refuses it.
 
@@ -86,11 +86,11 @@ class OwnerRules:
         is_forbidden = is_suspect & (exceeds_limit | is_needlessly_degraded)
 
         nearest = np.where(allowed, self._ranks[chosen], np.inf).argmin(axis=1)
-        twins = self._actions[nearest]
-        return np.where(is_forbidden & allowed.any(axis=1), twins, chosen)
+        substitutes = self._actions[nearest]
+        return np.where(is_forbidden & allowed.any(axis=1), substitutes, chosen)
 
     def enforce_one(self, observation: Observation, decision: Decision) -> Decision:
-        """The decision, or its twin with the same tau and route.
+        """The decision, or its substitute with the same tau and route.
 
         Raises InvalidDecision unless it is one of the choices.
         """
@@ -107,10 +107,10 @@ class OwnerRules:
             is_beyond |= self._loss_levels[chosen] > raw.max_loss
         return is_beyond
 
-    def _rank_twins(self) -> NDArray[np.int64]:
-        """Rank each action as the twin of each decision, [D, K]. The nearest has rank 0.
+    def _rank_substitutes(self) -> NDArray[np.int64]:
+        """Rank each action as the substitute of each decision, [D, K]. The nearest has rank 0.
 
-        A twin is no more degraded if possible. It then has the nearest partition points, the fewest
+        A substitute is no more degraded if possible. It then has the nearest partition points, the fewest
         other techniques, and the nearest error.
         """
         decisions = self.choices.decisions

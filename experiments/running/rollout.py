@@ -77,7 +77,7 @@ class TimedDecision(msgspec.Struct, frozen=True, kw_only=True):
     fallback: bool
     """Whether the policy had no decision, and the fallback decided."""
     is_replaced: bool = False
-    """Whether the policy's own decision was forbidden, so that `decision` is its twin."""
+    """Whether the policy's own decision was forbidden, so that `decision` is its substitute."""
 
 
 class PlayedEpisode(msgspec.Struct, frozen=True, kw_only=True):

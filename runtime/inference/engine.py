@@ -12,7 +12,7 @@ those of convolutions. So most segments run as a chain of their stages' sessions
 (`VariantInfo.list_sessions`).
 
 A session has a fixed number of threads, and one with several is slower while the other cores are
-busy. So an engine computes with one thread, and may have a twin with several, which concurrent runs
+busy. So an engine computes with one thread, and may have a second engine with several, which concurrent runs
 share. Measured with MobileNetV2 on two cores: two threads need 0.6 of the time for one request, and
 achieve 0.75 of the throughput.
 """
@@ -112,7 +112,7 @@ class Engine:
     `providers` are ONNX Runtime's execution providers in the order in which they are tried
     (runtime/inference/providers.py). With an empty order, those of this host are measured on each
     variant, and the fastest is the first.
-    `max_threads`: with more than 1, loading a segment also loads it in the twin that `get_threaded`
+    `max_threads`: with more than 1, loading a segment also loads it in the second engine that `get_threaded`
     returns.
     `backend`: may name a server for this model, which then computes the full variant's uncut
     requests.
@@ -164,10 +164,10 @@ class Engine:
         """All sessions in memory, by variant and file. The runners keep them."""
         self._merged: dict[tuple[SegmentFile, ...], ProviderSession] = {}
         self._loading = threading.Lock()
-        self._twin = Engine(source) if max_threads > 1 else None
-        if self._twin is not None:
-            self._twin.num_threads = max_threads
-            self._twin._weights = self._weights
+        self._threaded = Engine(source) if max_threads > 1 else None
+        if self._threaded is not None:
+            self._threaded.num_threads = max_threads
+            self._threaded._weights = self._weights
 
     @property
     def best_variant(self) -> str | None:
@@ -181,15 +181,15 @@ class Engine:
 
         The result is None if it is too quick, is compact, or is not on the CPU.
         """
-        return None if variant in self.compact else self._find_useful_twin(variant)
+        return None if variant in self.compact else self._find_useful_threaded(variant)
 
-    def _find_useful_twin(self, variant: str) -> Engine | None:
-        if self._twin is None or self._providers.get(variant, ())[:1] != (CPU,):
+    def _find_useful_threaded(self, variant: str) -> Engine | None:
+        if self._threaded is None or self._providers.get(variant, ())[:1] != (CPU,):
             return None
         if self._backend_config is not None and variant == self.manifest.full_variant:
             return None
         if sum(self._get_info(variant).stage_reference_s) >= THREADED_FROM_S:
-            return self._twin
+            return self._threaded
         return None
 
     def _list_runners(self) -> list[tuple[str, _Runner]]:
@@ -249,8 +249,8 @@ class Engine:
         Raises UnknownModel, for example MissingFile for a file that cannot be read.
         """
         self._get_runner(variant, start, stop, exit)
-        if (twin := self.get_threaded(variant)) is not None:
-            twin.load(variant, start, stop, exit)
+        if (threaded := self.get_threaded(variant)) is not None:
+            threaded.load(variant, start, stop, exit)
 
     def run(
         self, variant: str, start: int, stop: int, exit: int | None, tensors: Sequence[np.ndarray]
@@ -483,8 +483,8 @@ class Engine:
         )
 
     def _choose_threads(self, variant: str, file: SegmentFile) -> int:
-        twin = self._find_useful_twin(variant) if variant in self.compact else None
-        max_threads = (twin or self).num_threads
+        threaded = self._find_useful_threaded(variant) if variant in self.compact else None
+        max_threads = (threaded or self).num_threads
         if max_threads <= USUAL_THREADS:
             return max_threads
 

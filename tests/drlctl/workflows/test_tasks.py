@@ -186,7 +186,7 @@ def test_wrong_ids_and_actions_are_refused() -> None:
 @pytest.mark.long
 @pytest.mark.live
 @pytest.mark.parametrize("task_id", ["drlctl/Placement-v0", AGGREGATION])
-def test_the_live_twin_has_the_spaces_of_its_task(task_id: str) -> None:
+def test_the_live_version_has_the_spaces_of_its_task(task_id: str) -> None:
     """The other tasks need a model that takes 20 minutes to build."""
     task = TASKS[task_id]
     short = drlctl.load_scenario(task.scenario, settings=["workload.num_requests=8"])

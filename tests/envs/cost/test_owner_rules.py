@@ -74,18 +74,20 @@ def test_exactly_the_decisions_that_the_predictor_forbids_are_replaced_by_allowe
     assert LossLevel.DEGRADED in {actions.loss_levels[index] for index in carried_out}
 
 
-def test_the_twin_keeps_the_placement_the_tau_and_the_route(idle: ProfiledScenario) -> None:
-    twin = build_owner_rules(*idle).enforce_one(observe(idle), replace(INT8, tau=5, route="edge"))
-    assert twin == replace(FP32, tau=5, route="edge")
+def test_the_substitute_keeps_the_placement_the_tau_and_the_route(idle: ProfiledScenario) -> None:
+    substitute = build_owner_rules(*idle).enforce_one(
+        observe(idle), replace(INT8, tau=5, route="edge")
+    )
+    assert substitute == replace(FP32, tau=5, route="edge")
 
 
 def test_a_decision_outside_the_action_set_is_replaced_too(idle: ProfiledScenario) -> None:
     outside = replace(INT8, cuts=(4, 6))
     actions = build_action_set_costs(*idle)
     assert outside not in actions
-    twin = build_owner_rules(*idle).enforce_one(observe(idle), outside)
-    assert twin in actions
-    assert (twin.variant, twin.exit) == ("fp32", outside.exit)
+    substitute = build_owner_rules(*idle).enforce_one(observe(idle), outside)
+    assert substitute in actions
+    assert (substitute.variant, substitute.exit) == ("fp32", outside.exit)
 
 
 def test_a_privacy_limit_moves_the_partition_point_no_further_than_needed(
@@ -105,7 +107,9 @@ def test_an_unreachable_tier_breaks_no_rule(idle: ProfiledScenario) -> None:
     assert build_owner_rules(*idle).enforce_one(cut_off, FP32) == FP32
 
 
-def test_the_single_environment_carries_out_and_charges_the_twin(idle: ProfiledScenario) -> None:
+def test_the_single_environment_carries_out_and_charges_the_substitute(
+    idle: ProfiledScenario,
+) -> None:
     def take_first_step(decision: Decision) -> tuple[Any, ...]:
         env = make_sim(*idle)
         env.reset(seed=1)
@@ -119,7 +123,7 @@ def test_the_single_environment_carries_out_and_charges_the_twin(idle: ProfiledS
 
 
 @pytest.mark.parametrize("event_driven", [False, True])
-def test_simulated_evaluations_carry_out_the_twin_and_report_it(
+def test_simulated_evaluations_carry_out_the_substitute_and_report_it(
     idle: ProfiledScenario, *, event_driven: bool
 ) -> None:
     policies = {each.variant: [Static(each.variant, each)] for each in (INT8, FP32)}
@@ -130,7 +134,7 @@ def test_simulated_evaluations_carry_out_the_twin_and_report_it(
     assert int8["cost_mean"] == fp32["cost_mean"]
 
 
-def test_records_and_tuning_have_the_twin(idle: ProfiledScenario) -> None:
+def test_records_and_tuning_have_the_substitute(idle: ProfiledScenario) -> None:
     policy = Static("int8", INT8)
     records = evaluate(
         idle.scenario,

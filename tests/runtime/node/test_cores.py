@@ -190,10 +190,10 @@ def test_threads_and_chains_of_stages_compute_the_same(
     for weights in shared._weights[shared.manifest.variants["fp32"].weights].by_name.values():
         weights.update_inplace(np.zeros_like(weights.numpy()))
 
-    twin = shared.get_threaded("fp32")
-    assert (plain.get_threaded("fp32"), twin.num_threads) == (None, 2)
+    threaded = shared.get_threaded("fp32")
+    assert (plain.get_threaded("fp32"), threaded.num_threads) == (None, 2)
     with ThreadPoolExecutor(4) as threads:
-        for one in (shared, twin):
+        for one in (shared, threaded):
             found = list(
                 threads.map(lambda example, one=one: one.run("fp32", 0, 5, 1, example), examples)
             )
