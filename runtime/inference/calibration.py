@@ -28,7 +28,7 @@ A longer window would follow new classes too slowly.
 MIN_CHECKS = 20
 """With fewer checks, every request escalates."""
 REFRESH_AFTER = 25
-"""The number of new margins and checks after which a gate is calibrated again."""
+"""The number of new margins and checks after which a threshold is calibrated again."""
 PRIOR_WEIGHT = 0.3
 """Pulls the curve towards a risk of one half, so that a few lucky checks prove little."""
 MARGIN_POWER = 0.75
@@ -46,9 +46,9 @@ Probabilities of 0 would otherwise give huge ones.
 MIN_MARGIN = 1e-6
 """Keeps the sign of a check for a tie."""
 TOLERANCE = 1e-6
-"""The share by which a gate is lowered.
+"""The share by which a threshold is lowered.
 
-Rounding to float32 could otherwise stop the very margin that has set the gate.
+Rounding to float32 could otherwise stop the very margin that has set the threshold.
 """
 
 FirstStep = tuple[str, int]
@@ -57,7 +57,7 @@ EscalationRates = tuple[tuple[FirstStep, float], ...]
 """The share of a device's recent requests that escalate after each first step."""
 
 
-class Gate(NamedTuple):
+class Threshold(NamedTuple):
     """The test that a cheap prediction must pass, and its expected effect on recent requests."""
 
     min_margin: float = math.inf
@@ -87,8 +87,8 @@ def compute_checks(logits: np.ndarray, exact_logits: np.ndarray) -> np.ndarray:
 
 def calibrate(
     checks: Sequence[float] | np.ndarray, target: float, margins: Sequence[float] | None = None
-) -> Gate:
-    """Find the most lenient gate that is expected to meet a target for agreement.
+) -> Threshold:
+    """Find the most lenient threshold that is expected to meet a target for agreement.
 
     Args:
         checks: The comparisons with the full model.
@@ -97,7 +97,7 @@ def calibrate(
             sample.
     """
     if len(checks) < MIN_CHECKS:
-        return Gate()
+        return Threshold()
     curve = _fit_curve(np.asarray(checks, np.float64))
 
     descending = np.sort(np.abs(checks if margins is None else margins))[::-1]
@@ -107,9 +107,9 @@ def calibrate(
         num_passed = int(np.count_nonzero(descending > descending[num_passed]))
 
     if not num_passed:
-        return Gate()
+        return Threshold()
     min_margin = (1 - TOLERANCE) * float(descending[num_passed - 1])
-    return Gate(min_margin, escalation_rate=1 - num_passed / len(risks))
+    return Threshold(min_margin, escalation_rate=1 - num_passed / len(risks))
 
 
 def thin_checks(checks: Sequence[float] | np.ndarray) -> tuple[float, ...]:
@@ -146,7 +146,7 @@ class Calibration:
         self.margins = deque(map(abs, self.checks), maxlen=WINDOW)
         self._num_new = 0
         self._target = math.nan
-        self._gate = Gate()
+        self._threshold = Threshold()
 
     def add_margin(self, margin: float) -> None:
         """Record the margin of a request. Whether it is recorded must not depend on the request."""
@@ -158,10 +158,10 @@ class Calibration:
         self.checks.append(check)
         self._num_new += 1
 
-    def find_gate(self, target: float) -> Gate:
-        """The gate for this target agreement."""
+    def find_threshold(self, target: float) -> Threshold:
+        """The threshold for this target agreement."""
         if self.margins and (target != self._target or self._num_new >= REFRESH_AFTER):
-            self._gate = calibrate(list(self.checks), target, list(self.margins))
+            self._threshold = calibrate(list(self.checks), target, list(self.margins))
             self._target = target
             self._num_new = 0
-        return self._gate
+        return self._threshold

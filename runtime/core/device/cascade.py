@@ -1,7 +1,7 @@
 """The cascades of a device: is a cheap first response safe, or is the full model needed?
 
-A *gate* is the least margin between the two largest logits at which a first response counts as
-safe. The gates start from the calibration of the build. They then follow the comparisons with the
+A *threshold* is the least margin between the two largest logits at which a first response counts as
+safe. The thresholds start from the calibration of the build. They then follow the comparisons with the
 full model that escalations and audits give.
 
 If the owner allows a risky response as a degraded one, it is kept, and the client gets it when the
@@ -61,10 +61,10 @@ class _Traffic:
     updated_at_s: float = -math.inf
 
 
-class CascadeGates:
+class CascadeThresholds:
     """Judges first responses.
 
-    The requests of episodes meet the gates of the build, so that episodes do not affect each other.
+    The requests of episodes meet the thresholds of the build, so that episodes do not affect each other.
     """
 
     def __init__(self, node: NodeMachine) -> None:
@@ -86,7 +86,7 @@ class CascadeGates:
 
         target = request.hosted.allowance.agreement or DEFAULT_AGREEMENT
         calibration = self._find_calibration(request, step)
-        is_safe = margin >= calibration.find_gate(target).min_margin
+        is_safe = margin >= calibration.find_threshold(target).min_margin
         if not request.caller.has_episode:
             calibration.add_margin(margin)
             _update_rates(self._traffic[self._make_key(request)], target, at_s)
@@ -136,7 +136,7 @@ def _update_rates(traffic: _Traffic, target: float, at_s: float) -> None:
     if at_s < traffic.updated_at_s + MIN_UPDATE_S:
         return
     rates = {
-        step: calibration.find_gate(target).escalation_rate
+        step: calibration.find_threshold(target).escalation_rate
         for step, calibration in traffic.calibrations.items()
     }
     traffic.rates = tuple(

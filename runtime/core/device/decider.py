@@ -6,7 +6,7 @@ invalid.
 
 from __future__ import annotations
 
-from drlctl.runtime.core.device.cascade import CascadeGates
+from drlctl.runtime.core.device.cascade import CascadeThresholds
 from drlctl.runtime.core.device.degradation import LossLimiter
 from drlctl.runtime.core.device.failover import decide_device_only
 from drlctl.runtime.core.device.request import DeviceRequest, check_decision
@@ -31,7 +31,7 @@ class Decider:
         self,
         node: NodeMachine,
         limiter: LossLimiter,
-        gates: CascadeGates,
+        thresholds: CascadeThresholds,
         fallback: Fallback | None,
         budget_s: float,
     ) -> None:
@@ -39,7 +39,7 @@ class Decider:
         self.budget_s = budget_s
         self._node = node
         self._limiter = limiter
-        self._gates = gates
+        self._thresholds = thresholds
 
     def decide(self, request: DeviceRequest, observation: Observation) -> Decision:
         """The decision of the request's policy, or else of the fallback."""
@@ -101,7 +101,7 @@ class Decider:
     def _restrict(self, policy: DevicePolicy, request: DeviceRequest) -> None:
         """Give a policy the losses that are allowed now, and the escalation rates of cascades."""
         hosted = request.hosted
-        policy.keep_to(hosted.manifest, hosted.allowance, self._gates.read_rates(request))
+        policy.keep_to(hosted.manifest, hosted.allowance, self._thresholds.read_rates(request))
 
     def _is_valid(self, request: DeviceRequest, decision: Decision) -> bool:
         """Whether a decision fits the model, the privacy limit and the allowed losses."""

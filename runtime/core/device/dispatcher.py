@@ -14,7 +14,7 @@ runs is up to the policy.
    on time. The others are shed. So are new requests while the device's event loop cannot keep up
    (lag_guard.py).
 4. Late work comes last, and does not count against the credits of other work. It uses only an idle
-   link (late_gate.py).
+   link (late_throttle.py).
 
 Sources: Ousterhout et al., Sparrow, SOSP 2013 (1); Cho et al., Breakwater, OSDI 2020 (2); Gujarati
 et al., Clockwork, OSDI 2020 (3).
@@ -31,7 +31,7 @@ from drlctl.runtime.core.accounts import is_used_up
 from drlctl.runtime.core.admission import ROUNDING_S, fits_queue, refuse_if_late
 from drlctl.runtime.core.device.failover import Failover
 from drlctl.runtime.core.device.lag_guard import LagGuard, is_long_lag
-from drlctl.runtime.core.device.late_gate import LateGate
+from drlctl.runtime.core.device.late_throttle import LateThrottle
 from drlctl.runtime.core.device.ledger import Ledger
 from drlctl.runtime.core.device.request import DeviceRequest
 from drlctl.runtime.core.estimator import WorkAhead
@@ -105,7 +105,7 @@ class Dispatcher:
         self.link_full_at_s = -math.inf
         """When a link last had no room for an attempt."""
         self._lag_guard = LagGuard()
-        self._late_gate = LateGate()
+        self._late_throttle = LateThrottle()
         self._node = node
         self._pipeline = node.pipeline
         self._failover = failover
@@ -207,7 +207,7 @@ class Dispatcher:
                 del self.queues[request.tenant]
 
     def note_end(self, request: DeviceRequest, end: Response | Failed, at_s: float) -> None:
-        """Tell congestion control and the late gate whether a request has met its deadline."""
+        """Tell congestion control and the late throttle whether a request has met its deadline."""
         if request.is_late:
             return  # its miss was noted when it became late work
         if isinstance(end, Failed) and end.status == "bad_input":
@@ -219,11 +219,11 @@ class Dispatcher:
         for peer in self._node.peers.routes:
             add_verdict(peer.connection.estimate.congestion, is_miss=False)
         if request.computed is not None and request.computed.answered_at_s:
-            self._late_gate.note_timely_response(at_s)
+            self._late_throttle.note_timely_response(at_s)
 
     def note_miss(self, at_s: float) -> None:
         """After a missed deadline, hold late work back and test the unused links again."""
-        self._late_gate.note_miss(at_s)
+        self._late_throttle.note_miss(at_s)
         for peer in self._node.peers.routes:
             up = peer.connection
             add_verdict(up.estimate.congestion, is_miss=True)
@@ -268,7 +268,7 @@ class Dispatcher:
 
             request.hedge_at_s = self._choose_hedge_at_s(request, attempt, peer, at_s)
             self.timers[request] = request.hedge_at_s
-            self._late_gate.note_offload(attempt, peer.connection.num_others, at_s)
+            self._late_throttle.note_offload(attempt, peer.connection.num_others, at_s)
 
         self._pipeline.start(attempt, peer, at_s)
 
@@ -475,7 +475,7 @@ class Dispatcher:
         known: _KnownCredits,
         at_s: float,
     ) -> bool:
-        """Whether an attempt's last machine has a credit, and the late gate lets it pass."""
+        """Whether an attempt's last machine has a credit, and the late throttle lets it pass."""
         if attempt.plan.top == DEVICE:
             return self._has_credit(request, None, DEVICE, known, at_s)
         if peer is None:
@@ -485,12 +485,12 @@ class Dispatcher:
         return self._has_credit(request, peer, attempt.plan.top, known, at_s)
 
     def _may_send_late(self, attempt: Attempt, peer: Peer, at_s: float) -> bool:
-        """Whether late work may use the link now. If the late gate is closed, a timer is set."""
-        open_at_s = self._late_gate.find_open_at_s(attempt.estimate.link_s)
+        """Whether late work may use the link now. If the late throttle is closed, a timer is set."""
+        open_at_s = self._late_throttle.find_open_at_s(attempt.estimate.link_s)
         if at_s < open_at_s:
             self._retry_by(open_at_s)
             return False
-        if not self._late_gate.is_protecting(at_s):
+        if not self._late_throttle.is_protecting(at_s):
             return True
 
         # Beside requests that can be on time, only one late attempt goes, and only on an idle link.

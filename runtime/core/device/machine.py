@@ -21,7 +21,7 @@ from msgspec.structs import replace
 from drlctl.runtime import messages
 from drlctl.runtime.core import accounts
 from drlctl.runtime.core.clients import KnownClient
-from drlctl.runtime.core.device.cascade import CascadeGates, restore_first_round
+from drlctl.runtime.core.device.cascade import CascadeThresholds, restore_first_round
 from drlctl.runtime.core.device.decider import Decider
 from drlctl.runtime.core.device.degradation import LossLimiter
 from drlctl.runtime.core.device.dispatcher import Dispatcher
@@ -101,9 +101,9 @@ class DeviceMachine:
         self.observer = Observer(
             node, topology, self.dispatcher, routes, radio=radio, ledger=self.ledger
         )
-        self.gates = CascadeGates(node)
+        self.thresholds = CascadeThresholds(node)
         self.decider = Decider(
-            node, self._limiter, self.gates, fallback, topology.decision_budget_s
+            node, self._limiter, self.thresholds, fallback, topology.decision_budget_s
         )
         self.outcomes = Outcomes(node, topology.compute_power, radio, self.ledger)
         self.own_requests: deque[DeviceRequest] = deque()
@@ -119,7 +119,7 @@ class DeviceMachine:
             self.decider,
             failover,
             self._limiter,
-            self.gates,
+            self.thresholds,
             read,
         )
         self._idle_after_s = topology.idle_after_s

@@ -24,7 +24,7 @@ from msgspec.structs import replace
 
 from drlctl.runtime.artifacts.losses import CASCADE
 from drlctl.runtime.core.device.cascade import (
-    CascadeGates,
+    CascadeThresholds,
     escalate,
     find_delivery_at_s,
     keep_first_response,
@@ -88,7 +88,7 @@ class RequestFlow:
     """Proposes further attempts when one has failed or is at risk."""
     limiter: LossLimiter
     """Enforces the owner's cap on degraded responses."""
-    gates: CascadeGates
+    thresholds: CascadeThresholds
     """Judges whether the cheap step of a cascade is confident enough."""
     read: ReadPrediction
     """Turns the outputs of an exit into a prediction."""
@@ -333,9 +333,9 @@ class RequestFlow:
         request.first = escalation
         result = yield from self._run_with_failover(request, escalation)
 
-        # The exact prediction shows whether the first step was correct, which calibrates the gate.
+        # The exact prediction shows whether the first step was correct, which calibrates the threshold.
         if request.prediction is not None and not request.losses:
-            self.gates.add_check(request, request.prediction.prediction)
+            self.thresholds.add_check(request, request.prediction.prediction)
         return result
 
     def _run_first_step(self, request: DeviceRequest, cascade: Plan) -> Flow[Response | None]:
@@ -354,7 +354,7 @@ class RequestFlow:
         if isinstance(result, Failed):
             return None
 
-        is_confident = self.gates.judge(request, step, self.now_s)
+        is_confident = self.thresholds.judge(request, step, self.now_s)
         if is_confident:
             request.cascade = cascade.decision
             request.losses += f", {CASCADE}"

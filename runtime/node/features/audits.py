@@ -122,7 +122,9 @@ class Auditor(Extension, RequestHook[DeviceRequest]):
             if request.response is not None:
                 self._compare(self._audited, request.response.outputs)
             if request.prediction is not None:
-                self._device.gates.add_check(self._audited.request, request.prediction.prediction)
+                self._device.thresholds.add_check(
+                    self._audited.request, request.prediction.prediction
+                )
         elif computed is not None and computed.plan.losses:
             self._sample(request, computed.plan)
         if self._waiting:

@@ -1,4 +1,4 @@
-"""The gate of a cascade, on checks whose true risk is known."""
+"""The threshold of a cascade, on checks whose true risk is known."""
 
 from __future__ import annotations
 
@@ -38,19 +38,21 @@ def test_a_check_is_the_margin_with_the_sign_of_the_agreement() -> None:
 
 @pytest.mark.parametrize("target", [0.95, 0.99])
 @pytest.mark.parametrize("power", [MARGIN_POWER, 1.0], ids=["the assumed curve", "a steeper curve"])
-def test_gates_reach_their_target_on_other_requests(target: float, power: float) -> None:
+def test_thresholds_reach_their_target_on_other_requests(target: float, power: float) -> None:
     rng = np.random.default_rng(0)
     unseen = draw_checks(rng, 100_000, power=power)
-    gates = [calibrate(draw_checks(rng, WINDOW, power=power), target) for _ in range(50)]
-    agreement = np.mean([measure_agreement(unseen, gate.min_margin) for gate in gates])
-    assert target <= agreement <= target + 0.01, "the prior makes a gate a little careful"
-    for gate in gates:
-        assert gate.escalation_rate == pytest.approx(
-            np.mean(np.abs(unseen) < gate.min_margin), abs=0.08
+    thresholds = [calibrate(draw_checks(rng, WINDOW, power=power), target) for _ in range(50)]
+    agreement = np.mean(
+        [measure_agreement(unseen, threshold.min_margin) for threshold in thresholds]
+    )
+    assert target <= agreement <= target + 0.01, "the prior makes a threshold a little careful"
+    for threshold in thresholds:
+        assert threshold.escalation_rate == pytest.approx(
+            np.mean(np.abs(unseen) < threshold.min_margin), abs=0.08
         )
 
 
-def test_checks_of_mostly_escalated_requests_do_not_bias_the_gate() -> None:
+def test_checks_of_mostly_escalated_requests_do_not_bias_the_threshold() -> None:
     rng = np.random.default_rng(1)
     unseen = draw_checks(rng, 100_000)
     agreements = []
@@ -69,16 +71,16 @@ def test_checks_of_mostly_escalated_requests_do_not_bias_the_gate() -> None:
     ids=["none", "few", "uninformative"],
 )
 def test_everything_escalates_without_evidence(checks: list[float]) -> None:
-    gate = calibrate(checks, 0.99)
-    assert (gate.min_margin, gate.escalation_rate) == (math.inf, 1.0)
+    threshold = calibrate(checks, 0.99)
+    assert (threshold.min_margin, threshold.escalation_rate) == (math.inf, 1.0)
 
 
 def test_a_calibration_follows_harder_traffic() -> None:
     rng = np.random.default_rng(2)
     calibration = Calibration(draw_checks(rng, WINDOW).tolist())
-    before = calibration.find_gate(0.99)
+    before = calibration.find_threshold(0.99)
     for check in draw_checks(rng, WINDOW, offset=4.0).tolist():
         calibration.add_margin(abs(check))
         calibration.add_check(check)
-    assert calibration.find_gate(0.99).min_margin > before.min_margin + 1
+    assert calibration.find_threshold(0.99).min_margin > before.min_margin + 1
     assert len(calibration.checks) == len(calibration.margins) == WINDOW

@@ -152,10 +152,10 @@ def test_a_device_that_has_stalled_does_not_call_the_response_on_time(
 
 
 @pytest.mark.parametrize("does_agree", [True, False])
-def test_escalations_recalibrate_the_gate(*, does_agree: bool) -> None:
+def test_escalations_recalibrate_the_threshold(*, does_agree: bool) -> None:
     """The build has seen no margin of 4.
 
-    The gate opens for it only if the full model keeps agreeing.
+    The threshold opens for it only if the full model keeps agreeing.
     """
     device = make_device(manifest=MODEL, limits=read_limits(TARGET), fallback=lambda _: CASCADE)
     losses = []

@@ -36,7 +36,7 @@ request can be on time any more.
 """
 
 
-class LateGate:
+class LateThrottle:
     """Opens and closes the links of one device for late work."""
 
     def __init__(self) -> None:
