@@ -38,7 +38,7 @@ class Edgent(Heuristic):
     def values(self, raw: RawState) -> FloatArray:
         """[D, N] latencies, after a penalty for each deeper exit."""
         latency_s = self._cuts.estimate_stages_s(raw).sum(axis=0)
-        return rank_in_time_first(latency_s, raw.deadline_s, self._exits_after)
+        return rank_on_time_first(latency_s, raw.deadline_s, self._exits_after)
 
 
 class EdgentExtended(Heuristic):
@@ -51,10 +51,10 @@ class EdgentExtended(Heuristic):
     def values(self, raw: RawState) -> FloatArray:
         """[D, N] latencies, after a penalty for the expected error in percent."""
         latency_s = self.predictor.run(raw).latency_s
-        return rank_in_time_first(latency_s, raw.deadline_s, 100 * self._error)
+        return rank_on_time_first(latency_s, raw.deadline_s, 100 * self._error)
 
 
-def rank_in_time_first(
+def rank_on_time_first(
     latency_s: FloatArray, deadline_s: FloatArray, penalty: FloatArray
 ) -> FloatArray:
     """Return values [D, N] that rank all decisions that are on time before the late ones.

@@ -109,7 +109,7 @@ class Asked(NamedTuple):
         return "prediction" in self.response
 
     @property
-    def is_right(self) -> bool:
+    def is_correct(self) -> bool:
         return self.response.get("prediction") == self.image.parent.name
 
 
@@ -270,7 +270,9 @@ def about_requests(seen: Seen) -> dict[str, bool]:
         f"{sum(one > 2.0 for one in took_s)} of these {len(took_s)} requests took more than the"
         " default deadline of 2 s"
     )
-    old, new = (sum(one.is_right for one in ones) / len(ones) for ones in (seen.before, seen.after))
+    old, new = (
+        sum(one.is_correct for one in ones) / len(ones) for ones in (seen.before, seen.after)
+    )
     return {
         f"served accuracy has risen: from {old:.1%} to {new:.1%} of {len(seen.after)} images": new
         > old,

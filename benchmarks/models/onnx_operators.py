@@ -77,7 +77,7 @@ def judge(test: Any, folder: Path) -> Verdict:
     )
     return Verdict(
         "served"
-        if has_names and all(_is_right(test, prediction, expected) for prediction in predictions)
+        if has_names and all(_is_correct(test, prediction, expected) for prediction in predictions)
         else "differs",
         "",
         end,
@@ -103,12 +103,14 @@ def _passes_in_onnx_runtime(
             providers=["CPUExecutionProvider"],
             enable_fallback=0,
         )
-        return _is_right(test, session.run(None, feed), expected)
+        return _is_correct(test, session.run(None, feed), expected)
     except Exception:  # noqa: BLE001  # ONNX Runtime's exceptions have no common base
         return False
 
 
-def _is_right(test: Any, prediction: Sequence[np.ndarray], expected: Sequence[np.ndarray]) -> bool:
+def _is_correct(
+    test: Any, prediction: Sequence[np.ndarray], expected: Sequence[np.ndarray]
+) -> bool:
     """As ONNX's own test runner decides it."""
     return [(one.shape, one.dtype) for one in prediction] == [
         (one.shape, one.dtype) for one in expected

@@ -106,12 +106,12 @@ def play(phase: str, client: Client, examples: list[Example], duration_s: int) -
             asked.append(pool.submit(ask, client, example))
             time.sleep(1 / RATE_PER_S)
 
-    in_time, wrong, on_edge, took_s = zip(*(future.result() for future in asked), strict=True)
+    on_time, wrong, on_edge, took_s = zip(*(future.result() for future in asked), strict=True)
     status = subprocess.run(
         [*DRLCTL, "status"], capture_output=True, text=True, check=False
     ).stdout.partition("\n\n")[0]
     counts = (
-        f"{sum(in_time)} of {len(asked)} | {sum(wrong)} | {sum(on_edge)} |"
+        f"{sum(on_time)} of {len(asked)} | {sum(wrong)} | {sum(on_edge)} |"
         f" {1e3 * np.median(took_s):.0f}"
     )
     print(f"| {phase} | {counts} | {' '.join(status.split())} |", flush=True)

@@ -545,7 +545,7 @@ class LiveSystem:
         """Compare a prediction with the example's label. Returns None if either is missing."""
         label = self._examples.labels[example]
         if self._judged_kind is not None:
-            return self._judged_kind.is_right(prediction, label) if prediction else None
+            return self._judged_kind.is_correct(prediction, label) if prediction else None
         # The examples of a model without data have no labels.
         if outcome.prediction is not None and label >= 0:
             return bool(outcome.prediction == label)

@@ -48,10 +48,10 @@ class Kind(NamedTuple):
     """Score of a summary, compared with that of the reference."""
     change: str
     """Describes how a changed prediction differs, such as "another class"."""
-    right_from: float
+    min_correct_score: float
     """Smallest score of a correct prediction."""
 
-    def is_right(self, prediction: Sequence[np.ndarray], reference: np.ndarray) -> bool:
+    def is_correct(self, prediction: Sequence[np.ndarray], reference: np.ndarray) -> bool:
         """Whether a prediction's tensors are correct.
 
         `reference`: the summary of the expected prediction.
@@ -64,7 +64,7 @@ class Kind(NamedTuple):
         The credit is 1 or 0, except that objects count singly, since two detectors rarely agree on
         all of them.
         """
-        return score if self.score is match_objects else float(score >= self.right_from)
+        return score if self.score is match_objects else float(score >= self.min_correct_score)
 
     def measure_agreement(self, prediction: Sequence[np.ndarray], reference: np.ndarray) -> float:
         """The credit of a prediction's tensors.

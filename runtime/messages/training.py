@@ -173,15 +173,15 @@ class MaskingCost(msgspec.Struct, frozen=True, kw_only=True):
 class Tally(msgspec.Struct, frozen=True, kw_only=True, array_like=True):
     """How well some weights do on one client's held-back examples."""
 
-    num_right: Count
+    num_correct: Count = msgspec.field(name="num_right")
     num_examples: Annotated[int, msgspec.Meta(ge=1, lt=1 << 40)]
     loss: NotNegative
     """Mean cross entropy."""
 
     def __post_init__(self) -> None:
-        if self.num_right > self.num_examples:
+        if self.num_correct > self.num_examples:
             raise ValueError(
-                f"expected at most {self.num_examples} correct predictions, got {self.num_right}"
+                f"expected at most {self.num_examples} correct predictions, got {self.num_correct}"
             )
 
 

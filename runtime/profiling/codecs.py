@@ -195,7 +195,7 @@ def _grade_predictions(
         label = examples.labels[index]
         for codec, cut in trials:
             for exit, outputs in _run_with_codec(engine, variant, cut, activations[cut], codec):
-                correct[codec][cut, exit, index] = kind.is_right(outputs, label)
+                correct[codec][cut, exit, index] = kind.is_correct(outputs, label)
 
     map_in_threads(grade_example, range(len(examples.labels) if tested else 0))
     return {codec: tuple(map(write_bits, found)) for codec, found in correct.items()}

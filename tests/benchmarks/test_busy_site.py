@@ -66,13 +66,13 @@ def test_drlctl_and_its_rivals_give_the_untouched_models_answers(tmp_path: Path)
         assert {
             reply["is_same"]
             for reply in json.loads(run.read_text())["played"]["replies"]
-            if reply["is_in_time"]
+            if reply["is_on_time"]
         } == {True}, run
 
 
-def make_run(system: str, situation: str, num_in_time: int, seed: int = 1) -> SiteRun:
+def make_run(system: str, situation: str, num_on_time: int, seed: int = 1) -> SiteRun:
     replies = [
-        Reply(0.0, 0.1, is_in_time=index < num_in_time, is_same=True, details=None)
+        Reply(0.0, 0.1, is_on_time=index < num_on_time, is_same=True, details=None)
         for index in range(10)
     ]
     return SiteRun(system, situation, seed, 1.0, Played(replies, 0, 0, 0.0))
@@ -96,7 +96,7 @@ def test_only_a_row_that_is_behind_beyond_its_scatter_misses_the_target(
 def test_a_restart_ends_with_the_first_response_of_the_server() -> None:
     """The server is started at 16 s."""
     replies = [
-        Reply(at_s, 0.5, is_in_time=True, is_same=True, details={"computed_on": place})
+        Reply(at_s, 0.5, is_on_time=True, is_same=True, details={"computed_on": place})
         for at_s, place in ((13, "edge"), (17, "device"), (18, "edge"))
     ]
     assert SiteRun("drlctl", "faults", 1, 1.0, Played(replies, 0, 0, 0.0)).find_restart_s() == 2.5

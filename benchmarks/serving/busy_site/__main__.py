@@ -245,7 +245,7 @@ def main() -> None:
 
     runs = [run for run in read_runs(work / "runs") if run.seed in given.seeds]
     print("Percent of the requests with the untouched model's response in time")
-    print_table(runs, SiteRun.count_right, with_bound=True)
+    print_table(runs, SiteRun.count_correct, with_bound=True)
     print("\nMedian latency of the responses in time, in ms")
     print_table(runs, SiteRun.find_median_ms)
     print("\nCPU time of the devices for each request, including their inference, in ms")

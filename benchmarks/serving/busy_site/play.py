@@ -39,7 +39,7 @@ class Reply(msgspec.Struct):
 
     at_s: float
     latency_s: float
-    is_in_time: bool
+    is_on_time: bool
     is_same: bool
     """Whether it has the untouched model's response."""
     details: Any
@@ -216,14 +216,14 @@ async def send_all(
             result = {"error": type(error).__name__}
 
         latency_s = (clock() - zero_s) / stretch - arrival.at_s
-        is_in_time = "parameters" in result and latency_s <= arrival.deadline_s
+        is_on_time = "parameters" in result and latency_s <= arrival.deadline_s
         expected = responses[f"{situation.inputs}/{arrival.file.name}"]
         details = result.get("parameters") or result.get("error")
         scores = score_prediction(result, expected), score_prediction(expected, expected)
         return Reply(
             arrival.at_s,
             latency_s,
-            is_in_time,
+            is_on_time,
             is_same(result, expected),
             details,
             is_urgent,

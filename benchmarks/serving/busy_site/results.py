@@ -34,34 +34,34 @@ class SiteRun(msgspec.Struct):
     The last run has it, if the records suffice.
     """
 
-    def count_right(self) -> float:
+    def count_correct(self) -> float:
         """Percent of the requests that got the untouched model's response in time."""
-        return 100 * fmean(reply.is_in_time and reply.is_same for reply in self.played.replies)
+        return 100 * fmean(reply.is_on_time and reply.is_same for reply in self.played.replies)
 
     def count_on_time(self) -> float:
-        return 100 * fmean(reply.is_in_time for reply in self.played.replies)
+        return 100 * fmean(reply.is_on_time for reply in self.played.replies)
 
     def count_exact(self) -> float:
         """Percent of the requests with a response on time that says it is exact, and is."""
         return 100 * fmean(
-            reply.is_in_time and reply.is_same and reply.details["exact"]
+            reply.is_on_time and reply.is_same and reply.details["exact"]
             for reply in self.played.replies
         )
 
     def find_goodput(self) -> float:
-        return 100 * fmean(reply.is_in_time * reply.score for reply in self.played.replies)
+        return 100 * fmean(reply.is_on_time * reply.score for reply in self.played.replies)
 
     def find_full_accuracy(self) -> float:
         return 100 * fmean(reply.full_score for reply in self.played.replies)
 
     def find_median_ms(self) -> float:
         return 1e3 * median(
-            [reply.latency_s for reply in self.played.replies if reply.is_in_time] or [float("nan")]
+            [reply.latency_s for reply in self.played.replies if reply.is_on_time] or [float("nan")]
         )
 
     def count_urgent(self) -> float:
         return 100 * fmean(
-            reply.is_in_time and reply.is_same for reply in self.played.replies if reply.is_urgent
+            reply.is_on_time and reply.is_same for reply in self.played.replies if reply.is_urgent
         )
 
     def find_device_cpu_ms(self) -> float:
@@ -75,7 +75,7 @@ class SiteRun(msgspec.Struct):
         (started_s,) = (
             fault.end_s for fault in SITUATIONS[self.situation].faults if fault.kind == "killed"
         )
-        on_time = [reply for reply in self.played.replies if reply.is_in_time]
+        on_time = [reply for reply in self.played.replies if reply.is_on_time]
         ends_s = [
             reply.at_s + reply.latency_s
             for reply in on_time
@@ -85,13 +85,13 @@ class SiteRun(msgspec.Struct):
 
     def describe(self) -> str:
         played = self.played
-        num_changed = sum(reply.is_in_time and not reply.is_same for reply in played.replies)
+        num_changed = sum(reply.is_on_time and not reply.is_same for reply in played.replies)
         up_kb, down_kb = (
             num_bytes / len(played.replies) / 1e3
             for num_bytes in (played.up_bytes, played.down_bytes)
         )
         return (
-            f"{self.system}, {self.situation}, seed {self.seed}: {self.count_right():.1f} % of"
+            f"{self.system}, {self.situation}, seed {self.seed}: {self.count_correct():.1f} % of"
             f" at most {100 * self.bound:.1f}, {num_changed} changed,"
             f" {self.find_median_ms():.0f} ms, {up_kb:.1f} kB up, {down_kb:.1f} down, steal"
             f" {played.steal:.1%}, goodput {self.find_goodput():.1f} of"
@@ -141,7 +141,7 @@ def print_verdict(runs: Sequence[SiteRun]) -> None:
 
     A rival counts in a row if it has played all of drlctl's seeds there.
     """
-    right = {(run.system, run.situation, run.seed): run.count_right() for run in runs}
+    right = {(run.system, run.situation, run.seed): run.count_correct() for run in runs}
     right |= {
         ("bound", run.situation, run.seed): 100 * run.bound
         for run in runs
@@ -198,7 +198,7 @@ def print_targets(runs: Sequence[SiteRun]) -> None:
         print(f"{'met' if is_met else 'MISSED'}: {target} ({found})")
 
     leads = {
-        row: [own.count_right() - rival.count_right() for own, rival in both]
+        row: [own.count_correct() - rival.count_correct() for own, rival in both]
         for row, both in pairs.items()
     }
     print(

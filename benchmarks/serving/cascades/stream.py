@@ -60,7 +60,7 @@ def send_stream(
     )
     cpu_s = machines.read_cpu_s(EDGE, DEVICE) - cpu_before_s
 
-    answered = [reply for reply in replies if reply.is_in_time]
+    answered = [reply for reply in replies if reply.is_on_time]
     produced_by = Counter(reply.details["produced_by"] for reply in answered)
     num_agreed = sum(reply.is_same for reply in answered)
     return StreamResult(

@@ -71,8 +71,8 @@ class GradedExample(NamedTuple):
     scores: np.ndarray
     """The full model's scores, if it is a classifier."""
     agrees: dict[str, list[float]]
-    """`Kind.credit` by variant and exit, like `is_right` and `entropies`."""
-    is_right: dict[str, list[bool]]
+    """`Kind.credit` by variant and exit, like `is_correct` and `entropies`."""
+    is_correct: dict[str, list[bool]]
     entropies: dict[str, list[float]]
     checks: dict[str, list[float]]
     """Empty unless the model is a classifier."""
@@ -101,7 +101,7 @@ def grade_example(engine: Engine, examples: Examples, index: int) -> GradedExamp
     def agrees(found: Tensors) -> float:
         if (
             manifest.prediction_type == TENSORS
-            and 1 - measure_deviation(found, exact).relative < kind.right_from
+            and 1 - measure_deviation(found, exact).relative < kind.min_correct_score
         ):
             return 0.0  # a summary has only some of the values
         return kind.measure_agreement(found, summary)
@@ -137,8 +137,8 @@ def grade_example(engine: Engine, examples: Examples, index: int) -> GradedExamp
         summary,
         read_scores(exact),
         agrees={variant: list(map(agrees, exits)) for variant, exits in outputs.items()},
-        is_right={
-            variant: [kind.is_right(found, label) for found in exits]
+        is_correct={
+            variant: [kind.is_correct(found, label) for found in exits]
             for variant, exits in outputs.items()
         },
         entropies={
@@ -152,7 +152,7 @@ def grade_example(engine: Engine, examples: Examples, index: int) -> GradedExamp
 
 def collect_results(graded: Sequence[GradedExample], variant: str) -> ExitResults:
     """The results of one variant."""
-    correct = np.array([each.is_right[variant] for each in graded], np.uint8)
+    correct = np.array([each.is_correct[variant] for each in graded], np.uint8)
     checks = (
         np.array([each.checks[variant] for each in graded], np.float32).T
         if graded[0].checks
@@ -245,7 +245,7 @@ def _find_background(manifest: Manifest, summaries: Sequence[np.ndarray]) -> np.
     # A prediction that most examples share is among these.
     for index in sample_indices(len(summaries), MIN_EXAMPLES):
         is_same = np.array(
-            [kind.compare(summaries[index], other) >= kind.right_from for other in summaries]
+            [kind.compare(summaries[index], other) >= kind.min_correct_score for other in summaries]
         )
         if is_same.mean() > BACKGROUND_SHARE:
             is_background |= is_same

@@ -37,19 +37,19 @@ def make_predictions(exits: Sequence[ExitShares]) -> tuple[tuple[str, ...], str]
         total = each.accuracy * NUM_INPUTS
         leaving = stop - start
         staying = NUM_INPUTS - stop
-        leaving_right = leaving * (
+        leaving_correct = leaving * (
             each.accuracy if each.leaving_accuracy is None else each.leaving_accuracy
         )
-        others_accuracy = (total - leaving_right) / max(1, NUM_INPUTS - leaving)
-        staying_right = staying * (
+        others_accuracy = (total - leaving_correct) / max(1, NUM_INPUTS - leaving)
+        staying_correct = staying * (
             others_accuracy if each.staying_accuracy is None else each.staying_accuracy
         )
-        for first, last, right in (
-            (start, stop, leaving_right),
-            (stop, NUM_INPUTS, staying_right),
-            (0, start, total - leaving_right - staying_right),
+        for first, last, num_correct in (
+            (start, stop, leaving_correct),
+            (stop, NUM_INPUTS, staying_correct),
+            (0, start, total - leaving_correct - staying_correct),
         ):
-            row[first : first + min(last - first, max(0, round(right)))] = True
+            row[first : first + min(last - first, max(0, round(num_correct)))] = True
 
     taken = np.repeat(np.arange(len(exits)), np.diff(bounds))
     return write_bits(correct), "".join(map(str, taken.tolist()))

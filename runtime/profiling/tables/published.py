@@ -266,7 +266,7 @@ def _read_portend_exits(path: Path, config: TableConfig) -> dict[int, ExitShares
     last = max(block for block, _ in counts)
     exits = {}
     gone = 0.0
-    gone_right = 0.0
+    gone_correct = 0.0
     for block in (*sorted(config.exits), last):
         if (block, config.threshold) not in counts or (block, 1.0) not in counts:
             thresholds = ", ".join(
@@ -279,15 +279,18 @@ def _read_portend_exits(path: Path, config: TableConfig) -> dict[int, ExitShares
 
         # With threshold 1, every input leaves. `sure` inputs leave at the chosen threshold, and
         # `gone` ones have left at earlier exits.
-        (total, right), (sure, sure_right) = counts[block, 1.0], counts[block, config.threshold]
+        (total, num_correct), (sure, sure_correct) = (
+            counts[block, 1.0],
+            counts[block, config.threshold],
+        )
         exits[block] = ExitShares(
-            accuracy=right / total,
+            accuracy=num_correct / total,
             leaves=(sure - gone) / total,
-            leaving_accuracy=max(0.0, sure_right - gone_right) / max(sure - gone, 1.0),
-            staying_accuracy=(right - sure_right) / max(total - sure, 1.0),
+            leaving_accuracy=max(0.0, sure_correct - gone_correct) / max(sure - gone, 1.0),
+            staying_accuracy=(num_correct - sure_correct) / max(total - sure, 1.0),
         )
         gone = sure
-        gone_right = sure_right
+        gone_correct = sure_correct
     return exits
 
 

@@ -212,7 +212,7 @@ def compute_logits(
 
 def score_logits(logits: torch.Tensor, labels: np.ndarray) -> tuple[float, float]:
     """(accuracy, mean cross entropy) of logits [N, C]."""
-    return float(_find_right(logits, labels).mean()), float(
+    return float(_find_correct(logits, labels).mean()), float(
         functional.cross_entropy(logits, torch.tensor(labels))
     )
 
@@ -234,11 +234,11 @@ def count_outcomes(
     old = old.clone()
     old[:, new_classes] = -math.inf
     counts = np.zeros((new.shape[1], 4), np.int64)
-    np.add.at(counts, (labels, 2 * _find_right(old, labels) + _find_right(new, labels)), 1)
+    np.add.at(counts, (labels, 2 * _find_correct(old, labels) + _find_correct(new, labels)), 1)
     return counts
 
 
-def _find_right(logits: torch.Tensor, labels: np.ndarray) -> np.ndarray:
+def _find_correct(logits: torch.Tensor, labels: np.ndarray) -> np.ndarray:
     """Which predictions are correct, bool [N]. One whose logit is not finite is wrong."""
     highest, replies = logits.max(dim=1)
     return np.asarray(highest.isfinite().numpy() & (replies.numpy() == labels))

@@ -58,9 +58,9 @@ def has_collapsed(outcomes: ArrayLike, total: ArrayLike, data: DataSpec) -> np.n
     usual_loss_rate = (others[..., LOST] + 1) / (others[..., LOST] + others[..., KEPT] + 2)
     chance = len(data.classes) * usual_loss_rate ** counts[..., LOST]
 
-    is_never_right = counts[..., GAINED] + counts[..., KEPT] == 0
+    is_never_correct = counts[..., GAINED] + counts[..., KEPT] == 0
     has_lost_enough = counts[..., LOST] >= MIN_CLASS_EXAMPLES
-    return np.asarray(is_never_right & has_lost_enough & (chance < FALSE_ALARM_RATE))
+    return np.asarray(is_never_correct & has_lost_enough & (chance < FALSE_ALARM_RATE))
 
 
 def summarise_outcomes(

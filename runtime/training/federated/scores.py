@@ -23,7 +23,7 @@ def pool_tallies(tallies: Collection[Tally]) -> tuple[float, float] | tuple[None
     total = sum(tally.num_examples for tally in tallies)
     if not total:
         return None, None
-    accuracy = sum(tally.num_right for tally in tallies) / total
+    accuracy = sum(tally.num_correct for tally in tallies) / total
     loss = math.fsum(tally.loss * (tally.num_examples / total) for tally in tallies)
     return accuracy, loss
 

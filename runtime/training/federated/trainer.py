@@ -219,7 +219,7 @@ class ClientTrainer:
         if own is not None:
             flat.from_vector(self._network, own)
         if math.isfinite(loss):
-            return Tally(num_right=round(accuracy * count), num_examples=count, loss=loss)
+            return Tally(num_correct=round(accuracy * count), num_examples=count, loss=loss)
         return None
 
     def _compare(

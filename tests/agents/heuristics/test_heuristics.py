@@ -330,9 +330,9 @@ def test_extended_rules_use_every_candidate() -> None:
             action_set.find(_policy("edgent-extended").decide(make_observation(**given))),
             action_set.mean("expected_error"),
         )
-        in_time = got.latency_s <= deadline_s
-        if in_time.any():
-            assert error[decided] == error[in_time].min()
+        on_time = got.latency_s <= deadline_s
+        if on_time.any():
+            assert error[decided] == error[on_time].min()
         else:
             assert decided == got.latency_s.argmin()
 

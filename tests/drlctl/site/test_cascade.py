@@ -47,6 +47,6 @@ def test_a_cascade_keeps_its_target(
         until(lambda: infer()[1]["produced_by"] == "fp32-32, cascade", LIMIT_S)
 
         responses = [infer() for _ in range(60)]
-        assert sum(is_right for is_right, _ in responses) >= 58
+        assert sum(is_correct for is_correct, _ in responses) >= 58
         assert any(not parameters["exact"] for _, parameters in responses)
         assert all(infer("exact=true")[1]["exact"] for _ in range(10))

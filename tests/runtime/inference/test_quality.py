@@ -36,7 +36,7 @@ def test_zeroed_scores_count_beside_positions_in_pixels(
     output, zeroed = output.transpose(axes), zeroed.transpose(axes)
     kind = KINDS["tensors"]
     assert kind.grade([zeroed], kind.summarise([output])) < 0.6
-    assert kind.is_right([1.01 * output], kind.summarise([output]))
+    assert kind.is_correct([1.01 * output], kind.summarise([output]))
     assert (
         measure_deviation([zeroed], [output]).relative
         > TOLERANCE
@@ -61,7 +61,7 @@ def test_classes_in_the_prediction_are_a_map_or_sequence() -> None:
     """Some networks return the classes in place of logits."""
     for shape, kind in (((1, 64, 64), "map"), ((1, 12), "sequence"), ((1,), "sequence")):
         prediction = [np.ones(shape, dtype=np.int64)]
-        assert KINDS[kind].is_right(prediction, KINDS[kind].summarise(prediction))
+        assert KINDS[kind].is_correct(prediction, KINDS[kind].summarise(prediction))
 
 
 def test_several_labels_by_hand() -> None:
@@ -108,7 +108,7 @@ def test_sequences_are_compared_by_position() -> None:
     assert reference.tolist() == classes.tolist()
     for num_wrong, right in ((0, True), (1, False)):
         changed = np.where(np.arange(10) < num_wrong, 3 - classes, classes)
-        assert kind.is_right([np.eye(4, dtype=np.float32)[changed][None]], reference) is right
+        assert kind.is_correct([np.eye(4, dtype=np.float32)[changed][None]], reference) is right
 
 
 def test_other_tensors_are_compared_by_value() -> None:
@@ -117,8 +117,8 @@ def test_other_tensors_are_compared_by_value() -> None:
     prediction = [rng.normal(size=(1, 3, 200, 200)), rng.normal(size=(1, 2))]
     reference = kind.summarise(prediction)
     assert (reference.shape, reference.dtype) == ((2, MAX_VALUES), np.float32)
-    assert kind.is_right([1.05 * prediction[0], prediction[1]], reference)
-    assert not kind.is_right([prediction[0], 1.3 * prediction[1]], reference)
+    assert kind.is_correct([1.05 * prediction[0], prediction[1]], reference)
+    assert not kind.is_correct([prediction[0], 1.3 * prediction[1]], reference)
 
 
 def test_a_map_needs_positions() -> None:

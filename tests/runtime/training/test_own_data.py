@@ -126,14 +126,14 @@ def test_clients_report_what_plain_pytorch_measures(
         "the old version has only the class blue"
     )
     for name, folder in shops.items():
-        assert (after[name].num_right, after[name].loss) == pytest.approx(
+        assert (after[name].num_correct, after[name].loss) == pytest.approx(
             plain_scores(state, folder), abs=1e-4
         )
 
     assert (
         after["device-0"].loss < plain_scores(load_file(tmp_path / "first"), shops["device-0"])[1]
     )
-    assert report.records[-1].accuracy == sum(one.num_right for one in after.values()) / 21
+    assert report.records[-1].accuracy == sum(one.num_correct for one in after.values()) / 21
     added = make_own_network(find_spec("shades")).state_dict()
     assert torch.equal(state["body.0.weight"], added["body.0.weight"]) == job.freezes_layers
     assert (

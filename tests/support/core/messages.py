@@ -271,7 +271,7 @@ CASES: list[tuple[Message, list[np.ndarray]]] = [
         ),
         [],
     ),
-    (reply(Contribution(scores=Scores({"a": Tally(num_right=1, num_examples=4, loss=0.5)}))), []),
+    (reply(Contribution(scores=Scores({"a": Tally(num_correct=1, num_examples=4, loss=0.5)}))), []),
     (WeightsQuery(request_id=1, job="j"), []),
     (Weights(request_id=1, job="j"), [FLOATS, FLOATS]),
     (

@@ -102,7 +102,7 @@ def test_a_site_learns_tau_and_its_jobs_use_it(
     assert "device leaves out 1 file" in run("fit --no-build --name first")
     tally = read_rounds("first")[-1].held_back["device"]
     state = load_file(tmp_path / "runs/first/weights.safetensors")
-    assert (tally.num_right, tally.loss) == pytest.approx(
+    assert (tally.num_correct, tally.loss) == pytest.approx(
         plain_scores(state, tmp_path / "device-0"), abs=1e-4
     )
     last = read_site_job(site, "shades")

@@ -112,8 +112,8 @@ def test_noise_does_not_decide_whether_an_accelerator_batches(
     def time_batch_s(size: int) -> float:
         return 0.05 * (fixed_fraction + (1 - fixed_fraction) * size) * rng.lognormvariate(0, 0.15)
 
-    is_right = [(measure_batches(time_batch_s).max_batch > 1) == pays for _ in range(500)]
-    assert fmean(is_right) >= 0.99
+    is_correct = [(measure_batches(time_batch_s).max_batch > 1) == pays for _ in range(500)]
+    assert fmean(is_correct) >= 0.99
 
 
 @pytest.mark.parametrize(

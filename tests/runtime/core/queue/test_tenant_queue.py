@@ -187,11 +187,11 @@ def test_admitted_jobs_of_one_tenant_are_in_time(arrivals: list[Arrival], left_s
     free_at_s = 0.0
     for fate in fates:
         arrival = fate.arrival
-        in_time = max(0.0, free_at_s - arrival.at_s) <= compute_max_wait_s(
+        on_time = max(0.0, free_at_s - arrival.at_s) <= compute_max_wait_s(
             arrival.left_s - arrival.seconds - arrival.remainder_s
         )
-        assert (fate.refused is None) == in_time
-        if in_time:
+        assert (fate.refused is None) == on_time
+        if on_time:
             assert fate.started_at_s == max(free_at_s, arrival.at_s)
             free_at_s = fate.ended_at_s
 

@@ -110,7 +110,7 @@ def test_an_update_counts_for_the_client_that_was_called_whatever_its_header_say
 
 def test_a_device_scores_only_for_itself_and_within_limits() -> None:
     data = DataSpec(num_clients=2, classes=("x", "y"))
-    tally = Tally(num_right=1, num_examples=2, loss=0.1)
+    tally = Tally(num_correct=1, num_examples=2, loss=0.1)
     total = Scores()
     add_device_scores(
         total,
