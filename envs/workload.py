@@ -125,7 +125,7 @@ def compute_mean_rate_per_s(load: WorkloadConfig | BackgroundConfig) -> float:
     return per_cycle / (load.calm_s + load.burst_s)
 
 
-class DrawnRequests(msgspec.Struct, frozen=True, kw_only=True):
+class SampledRequests(msgspec.Struct, frozen=True, kw_only=True):
     """The requests of one device in an episode, or those of all devices, by id."""
 
     arrival_s: np.ndarray
@@ -157,7 +157,7 @@ def derive_device_seed(seed: int, device: int) -> int:
 
 def draw_requests(
     config: WorkloadConfig, seed: int, num_examples: int, device: int = 0
-) -> DrawnRequests:
+) -> SampledRequests:
     """Draw the arrivals and inputs of a device in the episode of this seed."""
     own_seed = derive_device_seed(seed, device)
     rng = np.random.default_rng([own_seed & 0xFFFFFFFF, _REQUEST_SALT])
@@ -173,7 +173,7 @@ def draw_requests(
     else:
         arrival_s = _draw_modulated_arrivals(config, rng, count=config.num_requests)
 
-    return DrawnRequests(
+    return SampledRequests(
         arrival_s=arrival_s,
         example=draw_examples(config.inputs, rng, config.num_requests, num_examples),
         perturbed=draw_perturbed(config.inputs, own_seed, config.num_requests),
@@ -182,10 +182,10 @@ def draw_requests(
 
 def draw_all_requests(
     config: WorkloadConfig, seed: int, num_examples: int, num_devices: int
-) -> DrawnRequests:
+) -> SampledRequests:
     """Draw the requests of all devices."""
     devices = [draw_requests(config, seed, num_examples, device) for device in range(num_devices)]
-    return DrawnRequests(
+    return SampledRequests(
         arrival_s=np.concatenate([each.arrival_s for each in devices]),
         example=np.concatenate([each.example for each in devices]),
         perturbed=np.concatenate([each.perturbed for each in devices]),

@@ -25,7 +25,7 @@ from drlctl.envs.cost.comparison import RequestComparer
 from drlctl.envs.cost.model import build_cost_model
 from drlctl.envs.pairing import pair
 from drlctl.envs.scenario import Scenario, read_scenario
-from drlctl.envs.workload import DrawnRequests, draw_requests
+from drlctl.envs.workload import SampledRequests, draw_requests
 from drlctl.runtime.core.topology import LinkConfig
 from drlctl.runtime.messages import Decision, Outcome
 from drlctl.runtime.node.features.reports import summarise_outcome
@@ -133,7 +133,7 @@ class DriveComparison:
             key=lambda contender: self.simulated_costs(contender, self.others, SEED, 32).mean(),
         )
 
-    def requests(self, seed: int, num_examples: int) -> DrawnRequests:
+    def requests(self, seed: int, num_examples: int) -> SampledRequests:
         return draw_requests(self._scenario.workload, seed, num_examples)
 
     def simulated_costs(

@@ -41,7 +41,7 @@ from drlctl.envs.cost.owner_rules import OwnerRules
 from drlctl.envs.cost.speeds import fit_to_speeds, read_reported_speeds
 from drlctl.envs.live.system import LiveSystem
 from drlctl.envs.scenario import Scenario
-from drlctl.envs.workload import DrawnRequests
+from drlctl.envs.workload import SampledRequests
 from drlctl.experiments.running.rollout import PlayedEpisode, run_episode
 from drlctl.policy.named_policies import PATIENCE_S, NamedPolicyProcess
 from drlctl.runtime.artifacts.examples import EXAMPLES_NAME, load_examples
@@ -211,7 +211,7 @@ class EpisodePlayer:
             examples = load_examples(Path(folder), SPLIT)
 
         example = np.array(order.example)
-        requests = DrawnRequests(
+        requests = SampledRequests(
             arrival_s=np.array(order.arrival_s),
             example=example,
             perturbed=np.zeros_like(example, bool),

@@ -23,7 +23,7 @@ from typing import NamedTuple
 from msgspec.structs import replace
 
 from drlctl.envs.scenario import Scenario
-from drlctl.envs.workload import DrawnRequests, draw_background
+from drlctl.envs.workload import SampledRequests, draw_background
 from drlctl.runtime.messages import Decided, DecidedBy, Decision, Observation, extract_request_id
 from drlctl.runtime.transport.emulated_link import REQUEST_ID_BITS
 
@@ -70,7 +70,7 @@ class LiveEpisode:
         scenario: Scenario,
         seed: int,
         number: int,
-        requests: DrawnRequests,
+        requests: SampledRequests,
         *,
         waits: bool = False,
     ) -> None:

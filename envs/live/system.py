@@ -32,7 +32,7 @@ from drlctl.envs.scenario import Scenario
 from drlctl.envs.system import PREPARE_S, JobReport, SystemStep
 from drlctl.envs.workload import (
     BackgroundConfig,
-    DrawnRequests,
+    SampledRequests,
     draw_requests,
     make_background_decision,
     make_background_work,
@@ -99,7 +99,7 @@ class LiveSystem:
         nodes: RunningNodes | None = None,
         job: LiveJob | None = None,
         other_devices: Sequence[LiveSystem] = (),
-        guest_requests: DrawnRequests | None = None,
+        guest_requests: SampledRequests | None = None,
         waits: bool = False,
         index: int = 0,
         keys: str = "",

@@ -46,7 +46,7 @@ from drlctl.experiments.pretraining.imitation import demonstrate, imitate
 from drlctl.experiments.pretraining.improvement import SCENARIOS_PER_ROUND, Improver
 from drlctl.experiments.pretraining.scenarios import (
     BASE_MODELS,
-    DrawnScenario,
+    SampledScenario,
     draw_scenarios,
     write_uplinks,
 )
@@ -83,12 +83,12 @@ Their units are absolute, or real systems leave the range that they have in the 
 class Judged(NamedTuple):
     """A scenario, and what the queue price costs in some of its episodes."""
 
-    drawn: DrawnScenario
+    drawn: SampledScenario
     held_out: HeldOut
     heuristic_cost: float
 
 
-def select_judged(problems: Iterable[DrawnScenario]) -> Iterator[Judged]:
+def select_judged(problems: Iterable[SampledScenario]) -> Iterator[Judged]:
     """The scenarios in which the queue price costs less than missing half of the requests."""
     for problem in problems:
         scenario = problem.scenario

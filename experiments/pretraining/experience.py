@@ -35,7 +35,7 @@ from drlctl.envs.objective import price_miss
 from drlctl.envs.simulation.choose import choose_simulator
 from drlctl.envs.simulation.supported import list_event_driven_features
 from drlctl.envs.workload import compute_mean_rate_per_s
-from drlctl.experiments.pretraining.scenarios import DrawnScenario
+from drlctl.experiments.pretraining.scenarios import SampledScenario
 
 LARGE_FLEET, MANY_ARRIVALS = 4, 25
 """Prices are varied in fleets of at least LARGE_FLEET devices.
@@ -89,7 +89,7 @@ class Experience(NamedTuple):
 
 
 def explore(
-    problem: DrawnScenario, network: ScoringNetwork, critic: StateValue, rng: np.random.Generator
+    problem: SampledScenario, network: ScoringNetwork, critic: StateValue, rng: np.random.Generator
 ) -> Iterator[Experience | None]:
     """The experience of a scenario, in the ways that suit it."""
     scenario = problem.scenario
@@ -112,7 +112,7 @@ def explore(
 
 
 def sample_actions(
-    problem: DrawnScenario, network: ScoringNetwork, critic: StateValue, rng: np.random.Generator
+    problem: SampledScenario, network: ScoringNetwork, critic: StateValue, rng: np.random.Generator
 ) -> Experience | None:
     """The experience of a scenario with sampled actions; None if they make no difference there."""
     sim = choose_simulator(problem.scenario)(
@@ -161,7 +161,7 @@ def sample_actions(
 
 
 def vary_prices(
-    problem: DrawnScenario, network: ScoringNetwork, rng: np.random.Generator
+    problem: SampledScenario, network: ScoringNetwork, rng: np.random.Generator
 ) -> Experience | None:
     """The experience of a scenario with varied prices; None if they make no difference there."""
     is_slow = bool(list_event_driven_features(problem.scenario))
@@ -204,7 +204,7 @@ def vary_prices(
 
 
 def compete_with_heuristic(
-    problem: DrawnScenario, network: ScoringNetwork, rng: np.random.Generator
+    problem: SampledScenario, network: ScoringNetwork, rng: np.random.Generator
 ) -> Experience | None:
     """The queue price's decisions in the states that it and the network visit.
 

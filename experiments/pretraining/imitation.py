@@ -17,7 +17,7 @@ from drlctl.envs.observation_batch import RawState
 from drlctl.envs.simulation.choose import choose_simulator
 from drlctl.envs.simulation.supported import list_event_driven_features
 from drlctl.experiments.pretraining.networks import NUM_CANDIDATES
-from drlctl.experiments.pretraining.scenarios import DrawnScenario
+from drlctl.experiments.pretraining.scenarios import SampledScenario
 
 NUM_EPISODES, NUM_SAMPLED_STEPS = 12, 40
 SHARPNESS = 16.0
@@ -25,7 +25,7 @@ SHARPNESS = 16.0
 BATCH_SIZE, LEARNING_RATE = 512, 5e-3
 
 
-def demonstrate(problems: Iterable[DrawnScenario], rng: np.random.Generator) -> ObsTensors:
+def demonstrate(problems: Iterable[SampledScenario], rng: np.random.Generator) -> ObsTensors:
     """Collect observations of a randomised queue price, with its `probabilities` [N, K]."""
     steps = [step for problem in problems for step in _play(problem, rng)]
     return {
@@ -42,7 +42,7 @@ def compute_prior(heuristic: QueuePrice, raw: RawState) -> np.ndarray:
     return -SHARPNESS * np.sqrt(USUAL_COST * (values - least) / unit)
 
 
-def _play(problem: DrawnScenario, rng: np.random.Generator) -> Iterator[dict[str, np.ndarray]]:
+def _play(problem: SampledScenario, rng: np.random.Generator) -> Iterator[dict[str, np.ndarray]]:
     num_episodes = 2 if list_event_driven_features(problem.scenario) else NUM_EPISODES
     sim = choose_simulator(problem.scenario)(
         problem.scenario, problem.profile, num_episodes, decisions=problem.decisions, pool_size=1

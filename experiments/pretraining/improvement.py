@@ -30,7 +30,7 @@ from drlctl.experiments.pretraining.experience import (
     compete_with_heuristic,
     explore,
 )
-from drlctl.experiments.pretraining.scenarios import DrawnScenario
+from drlctl.experiments.pretraining.scenarios import SampledScenario
 
 SCENARIOS_PER_ROUND, NUM_EXPLORED, NUM_REPLAYED = 56, 20, 6
 """Each round draws so many new scenarios.
@@ -50,7 +50,7 @@ Source: Ye et al., dual-clip PPO, AAAI 2020.
 """
 ENTROPY_COEFFICIENT = 0.01
 
-DrawScenarios = Callable[[int], Iterator[DrawnScenario]]
+DrawScenarios = Callable[[int], Iterator[SampledScenario]]
 """Maps a first seed to scenarios."""
 
 

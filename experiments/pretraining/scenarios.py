@@ -58,7 +58,7 @@ MAX_LOAD = 2.0
 """No scenario has a higher mean load, relative to what its cheapest actions can serve."""
 
 
-class DrawnScenario(NamedTuple):
+class SampledScenario(NamedTuple):
     """One random problem: a scenario, a profile that fits it, and the candidates."""
 
     scenario: Scenario
@@ -87,7 +87,7 @@ def write_uplinks(folder: Path, path: Path) -> TraceRate:
 
 def draw_scenarios(
     profiles: Sequence[Profile], first_seed: int, measured: TraceRate | None = None
-) -> Iterator[DrawnScenario]:
+) -> Iterator[SampledScenario]:
     """Draw endless scenarios that have more than one action, each from the next seed.
 
     Some replay the `measured` uplinks, at another scale.
@@ -100,7 +100,7 @@ def draw_scenarios(
 
 def draw_scenario(
     network: Network, rng: np.random.Generator, measured: TraceRate | None = None
-) -> DrawnScenario:
+) -> SampledScenario:
     """A random scenario for a network, in which some action can meet the deadline and the load."""
     num_devices = int(draw_log(rng, 2, MAX_DEVICES)) if rng.random() < FLEET_SHARE else 1
     has_soft_slo = rng.random() < SOFT_SLO_SHARE
@@ -113,7 +113,7 @@ def draw_scenario(
         scenario, profile = _draw_machines(network, num_devices, max_batch, rng, measured)
         scenario = replace(scenario, workload=replace(scenario.workload, soft_slo=has_soft_slo))
         try:
-            problem = DrawnScenario(*pair(scenario, profile), network.decisions)
+            problem = SampledScenario(*pair(scenario, profile), network.decisions)
         except InvalidConfig:  # no decision can meet the deadline
             continue
         if (workload := _draw_load(problem, rng, is_saturated=is_saturated)) is not None:
@@ -256,7 +256,7 @@ def _draw_energy_weight(rng: np.random.Generator) -> float:
 
 
 def _draw_load(
-    problem: DrawnScenario, rng: np.random.Generator, *, is_saturated: bool
+    problem: SampledScenario, rng: np.random.Generator, *, is_saturated: bool
 ) -> WorkloadConfig | None:
     """Arrivals for several deadlines.
 
@@ -297,7 +297,7 @@ def _draw_load(
     return replace(workload, num_requests=num_requests)
 
 
-def estimate_capacity_per_s(problem: DrawnScenario) -> float:
+def estimate_capacity_per_s(problem: SampledScenario) -> float:
     """Roughly how many requests per second a device gets on time, at its best mix of actions."""
     topology = problem.scenario.topology
     costs = build_cost_model(problem.profile, problem.scenario, problem.decisions)

@@ -16,7 +16,7 @@ from drlctl.envs.cost.model import CostModel
 from drlctl.envs.cost.predictor import Predictor
 from drlctl.envs.objective import TRAINING_TERM, JobProgress, compute_cost_terms, price_job
 from drlctl.envs.scenario import Scenario
-from drlctl.envs.workload import DrawnRequests, draw_all_requests
+from drlctl.envs.workload import SampledRequests, draw_all_requests
 from drlctl.experiments.results.records import Record, SystemKind
 from drlctl.experiments.running.rollout import PlayedEpisode, TimedDecision
 from drlctl.experiments.running.sim_to_live import Replayer, replay_episode
@@ -87,7 +87,7 @@ class Annotator:
     def _record(
         self,
         episode: PlayedEpisode,
-        requests: DrawnRequests,
+        requests: SampledRequests,
         outcome: Outcome,
         simulated: Outcome | None,
     ) -> Record:

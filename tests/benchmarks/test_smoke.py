@@ -31,7 +31,7 @@ from drlctl.cli import app
 from drlctl.envs.cost.action_set import build_action_set_costs
 from drlctl.envs.make import resolve
 from drlctl.envs.pairing import ProfiledScenario
-from drlctl.experiments.pretraining.scenarios import DrawnScenario
+from drlctl.experiments.pretraining.scenarios import SampledScenario
 from drlctl.runtime.messages import DataSpec, FitJob
 from drlctl.runtime.models.datasets import load_dataset
 from tests.support.envs.jobs import with_job
@@ -209,7 +209,7 @@ def tiny_scenarios(run: Run) -> Callable[..., dict[str, ProfiledScenario]]:
 
 def test_pretrained(run: Run) -> None:
     tiny = SimpleNamespace(
-        drawn=DrawnScenario(
+        drawn=SampledScenario(
             *resolve("tiny.toml", None),
             build_action_set_costs(*resolve("tiny.toml", None)).decisions,
         )

@@ -161,7 +161,7 @@ class EpisodeBatch:
 
     @property
     def asked(self) -> np.ndarray:
-        """The DrawnArrival records of the observed requests, [N]."""
+        """The SampledArrival records of the observed requests, [N]."""
         return self.sims.arrivals.take(self._turn.asked)
 
     @property

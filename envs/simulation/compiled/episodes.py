@@ -21,18 +21,18 @@ from drlctl.envs.simulation.compiled.state import (
     TRAINER,
     DeviceState,
     Direction,
-    DrawnArrival,
     Environment,
     Hop,
     LocalSteps,
     NodeWorkers,
+    SampledArrival,
     make_dtype,
     pack_records,
 )
 from drlctl.envs.simulation.other_clients import OtherClients
 from drlctl.envs.simulation.start import compute_time_zero_s, draw_first_pings_s, draw_first_steps
 from drlctl.envs.simulation.variation import draw_episode_scenario
-from drlctl.envs.workload import DrawnRequests, draw_all_requests, draw_background
+from drlctl.envs.workload import SampledRequests, draw_all_requests, draw_background
 from drlctl.runtime.core.accounts import Accounts, set_goals
 from drlctl.runtime.core.peers.contention import (
     MEMORY_PERIODS,
@@ -83,7 +83,7 @@ class Pool:
         ]
         arrival_s = np.array([requests.arrival_s for requests in drawn])
         self.arrivals = np.stack([_sort_arrivals(requests, setup.more_bytes) for requests in drawn])
-        """[P, S + 1] the DrawnArrival records."""
+        """[P, S + 1] the SampledArrival records."""
         # The first device sends the background load.
         last_s = arrival_s[:, setup.scenario.workload.num_requests - 1].tolist()
         jobs = [
@@ -234,10 +234,10 @@ class Pool:
         return Direction(make_line(link), trace, self._num_rates - len(rates), len(rates))
 
 
-def _sort_arrivals(requests: DrawnRequests, more_bytes: np.ndarray) -> np.ndarray:
-    """An episode's DrawnArrival records in order of arrival, and then one with an infinite time."""
+def _sort_arrivals(requests: SampledRequests, more_bytes: np.ndarray) -> np.ndarray:
+    """An episode's SampledArrival records in order of arrival, and then one with an infinite time."""
     ids = requests.arrival_s.argsort(kind="stable")
-    arrivals = np.zeros(len(ids) + 1, make_dtype(DrawnArrival))
+    arrivals = np.zeros(len(ids) + 1, make_dtype(SampledArrival))
     arrivals["at_s"] = np.append(requests.arrival_s[ids], np.inf)
     arrivals["id"][:-1] = ids
     arrivals["example"][:-1] = requests.example[ids]

@@ -137,7 +137,7 @@ class Demand:
 
 
 @dataclass(slots=True)
-class DrawnArrival:
+class SampledArrival:
     """A request of the workload."""
 
     at_s: float
@@ -603,7 +603,7 @@ class SimState(NamedTuple):
     """
     rates: Sequence[float]
     demands: Sequence[Demand]
-    arrivals: Sequence[DrawnArrival]
+    arrivals: Sequence[SampledArrival]
     background_s: Sequence[float]
     backups_s: Sequence[float]
     """The usual device's time for each backup decision, from the most accurate to the fastest."""

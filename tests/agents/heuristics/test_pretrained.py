@@ -21,20 +21,20 @@ from drlctl.envs.make import load_shipped_profile, resolve
 from drlctl.envs.scenario import load_scenario
 from drlctl.experiments.pretraining.__main__ import IGNORED, SHAPE, pretrain
 from drlctl.experiments.pretraining.experience import vary_prices
-from drlctl.experiments.pretraining.scenarios import BASE_MODELS, DrawnScenario, draw_scenarios
+from drlctl.experiments.pretraining.scenarios import BASE_MODELS, SampledScenario, draw_scenarios
 
 pytestmark = pytest.mark.slow
 
 
-def draw_first(count: int) -> list[DrawnScenario]:
+def draw_first(count: int) -> list[SampledScenario]:
     profiles = [load_shipped_profile(name) for name in BASE_MODELS]
     return list(itertools.islice(draw_scenarios(profiles, first_seed=0), count))
 
 
 def test_scenarios_depend_only_on_their_seed() -> None:
-    drawn_scenarios = draw_first(3)
-    assert msgspec.json.encode(draw_first(3)) == msgspec.json.encode(drawn_scenarios)
-    assert len({drawn.scenario.workload.deadline_s for drawn in drawn_scenarios}) == 3
+    sampled_scenarios = draw_first(3)
+    assert msgspec.json.encode(draw_first(3)) == msgspec.json.encode(sampled_scenarios)
+    assert len({drawn.scenario.workload.deadline_s for drawn in sampled_scenarios}) == 3
 
 
 @pytest.mark.long
@@ -78,7 +78,7 @@ def test_varied_prices_lead_a_fleet_towards_the_best_use_of_its_edge(
         "workload.burst_rate_per_s=18",
     ]
     scenario, profile = resolve(load_scenario("grocery", settings=settings), None)
-    drawn = DrawnScenario(scenario, profile, profile.list_tier_decisions("int8")[:2])
+    drawn = SampledScenario(scenario, profile, profile.list_tier_decisions("int8")[:2])
     shape, arrays = price_first_feature(SHAPE)
     arrays["output_bias"][[CANDIDATE["extra_cost"], CANDIDATE["edge_s"]]] = 2.0, log_price
 
