@@ -12,9 +12,9 @@ those of convolutions. So most segments run as a chain of their stages' sessions
 (`VariantInfo.list_sessions`).
 
 A session has a fixed number of threads, and one with several is slower while the other cores are
-busy. So an engine computes with one thread, and may have a second engine with several, which concurrent runs
-share. Measured with MobileNetV2 on two cores: two threads need 0.6 of the time for one request, and
-achieve 0.75 of the throughput.
+busy. So an engine computes with one thread, and may have a second engine with several, which
+concurrent runs share. Measured with MobileNetV2 on two cores: two threads need 0.6 of the time for
+one request, and achieve 0.75 of the throughput.
 """
 
 from __future__ import annotations
@@ -112,8 +112,8 @@ class Engine:
     `providers` are ONNX Runtime's execution providers in the order in which they are tried
     (runtime/inference/providers.py). With an empty order, those of this host are measured on each
     variant, and the fastest is the first.
-    `max_threads`: with more than 1, loading a segment also loads it in the second engine that `get_threaded`
-    returns.
+    `max_threads`: with more than 1, loading a segment also loads it in the second engine that
+    `get_threaded` returns.
     `backend`: may name a server for this model, which then computes the full variant's uncut
     requests.
     Raises UnknownModel for a folder without a model, InvalidConfig for unknown providers.

@@ -1,8 +1,8 @@
 """The cascades of a device: is a cheap first response safe, or is the full model needed?
 
 A *threshold* is the least margin between the two largest logits at which a first response counts as
-safe. The thresholds start from the calibration of the build. They then follow the comparisons with the
-full model that escalations and audits give.
+safe. The thresholds start from the calibration of the build. They then follow the comparisons with
+the full model that escalations and audits give.
 
 If the owner allows a risky response as a degraded one, it is kept, and the client gets it when the
 full model's would be late. Otherwise the request goes on like any exact one.
@@ -64,7 +64,7 @@ class _Traffic:
 class CascadeThresholds:
     """Judges first responses.
 
-    The requests of episodes meet the thresholds of the build, so that episodes do not affect each other.
+    Episodes use the thresholds of the build, so that they do not affect each other.
     """
 
     def __init__(self, node: NodeMachine) -> None:

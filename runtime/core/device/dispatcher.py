@@ -485,7 +485,7 @@ class Dispatcher:
         return self._has_credit(request, peer, attempt.plan.top, known, at_s)
 
     def _may_send_late(self, attempt: Attempt, peer: Peer, at_s: float) -> bool:
-        """Whether late work may use the link now. If the late throttle is closed, a timer is set."""
+        """Whether late work may use the link now. If it is throttled, a timer is set."""
         open_at_s = self._late_throttle.find_open_at_s(attempt.estimate.link_s)
         if at_s < open_at_s:
             self._retry_by(open_at_s)

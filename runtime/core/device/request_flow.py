@@ -333,7 +333,7 @@ class RequestFlow:
         request.first = escalation
         result = yield from self._run_with_failover(request, escalation)
 
-        # The exact prediction shows whether the first step was correct, which calibrates the threshold.
+        # The exact prediction shows whether the first step was correct. It calibrates the cascade.
         if request.prediction is not None and not request.losses:
             self.thresholds.add_check(request, request.prediction.prediction)
         return result

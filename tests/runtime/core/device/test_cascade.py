@@ -155,7 +155,7 @@ def test_a_device_that_has_stalled_does_not_call_the_response_on_time(
 def test_escalations_recalibrate_the_threshold(*, does_agree: bool) -> None:
     """The build has seen no margin of 4.
 
-    The threshold opens for it only if the full model keeps agreeing.
+    The threshold falls below it only if the full model keeps agreeing.
     """
     device = make_device(manifest=MODEL, limits=read_limits(TARGET), fallback=lambda _: CASCADE)
     losses = []
