@@ -6,8 +6,8 @@ The rules are a request's limits on privacy and on losses, and the contract of g
 (rules 2 to 4 in action_mask.py). An unreachable tier breaks none of them, so the device gets such a
 decision, and fails over.
 
-The substitute does not depend on any cost. So a policy cannot have a heuristic decide for it by choosing
-forbidden decisions.
+The substitute does not depend on any cost. So a policy cannot have a heuristic decide for it by
+choosing forbidden decisions.
 """
 
 from __future__ import annotations
@@ -38,8 +38,8 @@ class OwnerRules:
     Use one instance per thread, because the predictor reuses its buffers.
 
     Args:
-        actions: The K actions. They are the substitutes, and degradation is necessary if none of the more
-            accurate ones suffices.
+        actions: The K actions. They are the substitutes, and degradation is necessary if none of
+            the more accurate ones suffices.
         choices: The D decisions, which include the actions. By default they are only those.
     """
 
@@ -110,8 +110,8 @@ class OwnerRules:
     def _rank_substitutes(self) -> NDArray[np.int64]:
         """Rank each action as the substitute of each decision, [D, K]. The nearest has rank 0.
 
-        A substitute is no more degraded if possible. It then has the nearest partition points, the fewest
-        other techniques, and the nearest error.
+        A substitute is no more degraded if possible. It then has the nearest partition points, the
+        fewest other techniques, and the nearest error.
         """
         decisions = self.choices.decisions
         ends = np.array([[self.choices.exit_ends[decision.exit]] for decision in decisions])

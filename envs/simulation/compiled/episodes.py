@@ -235,7 +235,7 @@ class Pool:
 
 
 def _sort_arrivals(requests: SampledRequests, more_bytes: np.ndarray) -> np.ndarray:
-    """An episode's SampledArrival records in order of arrival, and then one with an infinite time."""
+    """An episode's SampledArrival records in order of arrival, then one at infinite time."""
     ids = requests.arrival_s.argsort(kind="stable")
     arrivals = np.zeros(len(ids) + 1, make_dtype(SampledArrival))
     arrivals["at_s"] = np.append(requests.arrival_s[ids], np.inf)
