@@ -102,8 +102,8 @@ class Model(NamedTuple):
 
 
 def our_class(ask: Ask, request: Any) -> list[Found]:
-    prediction = ask(request)
-    return [Found(prediction.prediction, prediction.confidence)]
+    response = ask(request)
+    return [Found(response.prediction, response.confidence)]
 
 
 def our_objects(ask: Ask, file: Path) -> list[Found]:
@@ -402,12 +402,12 @@ def running(directory: str, num_stages: int) -> Iterator[Ask]:
 
         def ask(request: Any) -> Any:
             wanted = next(cuts)
-            prediction = client.infer(
+            response = client.infer(
                 request, decision=f"fp32 x0 d{wanted[0]}-e{wanted[1]}", deadline_s=60, fresh=True
             )
-            assert prediction.outcome.decision is not None
-            assert prediction.outcome.decision.cuts == wanted, prediction.outcome
-            return prediction
+            assert response.outcome.decision is not None
+            assert response.outcome.decision.cuts == wanted, response.outcome
+            return response
 
         yield ask
 

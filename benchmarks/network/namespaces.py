@@ -51,12 +51,12 @@ def why_impossible() -> str:
     ]:
         return f"needs Linux with {', '.join(missing)}"
 
-    canary = (
-        "ip tuntap add dev canary mode tun && tc qdisc add dev canary root tbf rate 1mbit burst"
+    probe = (
+        "ip tuntap add dev probe mode tun && tc qdisc add dev probe root tbf rate 1mbit burst"
         " 1600 limit 30000"
     )
     done = subprocess.run(
-        [*UNSHARE, "sh", "-c", canary], capture_output=True, text=True, check=False
+        [*UNSHARE, "sh", "-c", probe], capture_output=True, text=True, check=False
     )
     return (
         f"needs network namespaces with TUN and tbf: {done.stderr.strip()}"

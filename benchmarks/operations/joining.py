@@ -100,7 +100,7 @@ def tally(images: list[Path]) -> None:
     places = Counter(
         f"{one['parameters']['computed_on']} by {one['parameters']['decided_by']}"
         if one
-        else "NO response"
+        else "no response"
         for one in responses
     )
     print(f"  {len(responses)} requests by curl: {dict(places)}")

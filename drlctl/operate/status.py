@@ -29,7 +29,7 @@ from drlctl.runtime.transport.frames import MAX_LIST_BYTES, from_frames, to_fram
 from drlctl.runtime.transport.session import RETRY_S, make_session_ids
 from drlctl.runtime.transport.sockets import Context, Poller
 
-RESPONSE_S = 2.0
+REPLY_TIMEOUT_S = 2.0
 """Time in which a process must answer."""
 
 
@@ -91,7 +91,7 @@ class Questions:
         self._poller = Poller(list(self._dealers.values()))
         self._ids = make_session_ids()
 
-    def ask(self, limit_s: float = RESPONSE_S) -> SystemStatus:
+    def ask(self, limit_s: float = REPLY_TIMEOUT_S) -> SystemStatus:
         """Ask all processes at the same time."""
         request_id = next(self._ids)
         until_s = time.monotonic() + limit_s

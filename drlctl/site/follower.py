@@ -42,7 +42,7 @@ from drlctl.site.folder import describe_disk
 from drlctl.site.local_nodes import format_node_address
 from drlctl.site.machine import (
     GLANCE_S,
-    RESPONSE_S,
+    REPLY_TIMEOUT_S,
     Machine,
     NodeOptions,
     exchange,
@@ -230,7 +230,7 @@ class Follower:
             return
         # The pause is over: open connections to all hosts.
         if not is_connected and len(self._dealers) == 1:
-            self._search_at_s = at_s + min(self._pause_s, RESPONSE_S)
+            self._search_at_s = at_s + min(self._pause_s, REPLY_TIMEOUT_S)
             self._connect(self._member.machine.controller_hosts)
             return
         if is_connected:

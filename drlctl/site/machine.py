@@ -57,7 +57,7 @@ MACHINE_NAME = "machine.json"
 SERVER_PORT = 7002
 """Not 7000, on which AirPlay listens on a Mac."""
 DEVICE_LISTEN = "tcp://127.0.0.1:7001"
-RESPONSE_S = 20.0
+REPLY_TIMEOUT_S = 20.0
 """Longest wait for the controller while a machine joins.
 
 A handshake takes 12 s behind the full buffer of a modem.
@@ -265,7 +265,7 @@ def ask_membership(folder: Path, machine: Machine) -> Membership:
         machine.controller_hosts,
         machine.controller_port,
         query,
-        limit_s=RESPONSE_S,
+        limit_s=REPLY_TIMEOUT_S,
     )[1]
 
 
@@ -280,7 +280,7 @@ def _join_unless_member(folder: Path, token: Token, name: str, host: str) -> Mac
     hosts = [host] if host else token.hosts
     known = read_machine(folder)
     if known is None:
-        return _join(folder, token, name, hosts, RESPONSE_S)
+        return _join(folder, token, name, hosts, REPLY_TIMEOUT_S)
     if known.controller_key != token.controller.hex():
         raise InvalidConfig(
             f"this machine belongs to another site, at {known.controller_host}: to leave it, remove"
@@ -300,7 +300,7 @@ def _join_unless_member(folder: Path, token: Token, name: str, host: str) -> Mac
         if found not in known.controller_hosts:
             known = replace(known, controller_host=found)
     except (NotAllowed, InvalidConfig):  # it was removed, or has lost its key
-        return _join(folder, token, name, hosts, RESPONSE_S)
+        return _join(folder, token, name, hosts, REPLY_TIMEOUT_S)
     except PeerLost:  # the controller is away, or was restored from a copy without this machine
         with contextlib.suppress(NotAllowed, PeerLost, InvalidConfig, OSError):
             return _join(folder, token, name, hosts, GLANCE_S)

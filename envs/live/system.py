@@ -62,7 +62,7 @@ from drlctl.runtime.transport.frames import from_frames, to_frames
 from drlctl.runtime.transport.session import Session
 from drlctl.runtime.transport.sockets import Context, Dealer, Poller, Waker
 
-RESPONSE_S = 5.0
+REPLY_TIMEOUT_S = 5.0
 """Time after a deadline within which an outcome must arrive, else the system has failed."""
 DRAIN_S = 60.0
 """Longest wait for real links to carry the messages of the last episode."""
@@ -241,7 +241,9 @@ class LiveSystem:
         self._orders.append(_EpisodeOrder(start=start, episode=episode))
         self._waker.wake()
         self._await(
-            lambda: self._started_seed == seed, RESPONSE_S, "the nodes did not start the episode"
+            lambda: self._started_seed == seed,
+            REPLY_TIMEOUT_S,
+            "the nodes did not start the episode",
         )
         return self.wait(count)
 
@@ -251,10 +253,10 @@ class LiveSystem:
             if place.client > 0:
                 with Session(self._context, place.address) as device:
                     device.send(StartEpisode(seed=seed, starts_in_s=PREPARE_S, is_guest=True))
-                    if device.receive(RESPONSE_S) is None:
+                    if device.receive(REPLY_TIMEOUT_S) is None:
                         raise SystemFailure(
                             f"the training job's client at {place.address} did not start the"
-                            f" episode in {RESPONSE_S:g} s"
+                            f" episode in {REPLY_TIMEOUT_S:g} s"
                         )
 
     def _drain(self) -> None:
@@ -263,9 +265,9 @@ class LiveSystem:
         Real links cannot drop what the last episode has left on them.
         """
         with Session(self._context, self._device.address) as device:
-            for _ in range(round(DRAIN_S / RESPONSE_S)):  # an outage may lose the message
+            for _ in range(round(DRAIN_S / REPLY_TIMEOUT_S)):  # an outage may lose the message
                 device.send(StartEpisode(seed=0, starts_in_s=0.0, is_guest=True))
-                if device.receive(RESPONSE_S) is not None:
+                if device.receive(REPLY_TIMEOUT_S) is not None:
                     return
         raise SystemFailure(
             f"edge and cloud did not answer the device within {DRAIN_S:g} s; `drlctl status` shows"
@@ -290,7 +292,7 @@ class LiveSystem:
 
         Meanwhile, `count` is called with the number of outcomes so far.
 
-        Raises SystemFailure if no outcome arrives for a request's timeout plus RESPONSE_S.
+        Raises SystemFailure if no outcome arrives for a request's timeout plus REPLY_TIMEOUT_S.
         """
         with self._changed:
             episode = self._episode
@@ -316,13 +318,13 @@ class LiveSystem:
                     self._nodes.check()
 
     def _raise_if_silent(self, episode: LiveEpisode, last_event_s: float) -> None:
-        """Raise SystemFailure if nothing has happened for a request's timeout plus RESPONSE_S."""
+        """Raise SystemFailure after a silence of a request's timeout plus REPLY_TIMEOUT_S."""
         # Silence counts from the last event, but not before the next request is due.
         due_s = episode.find_next_at_s()
         quiet_s = time.perf_counter() - max(last_event_s, due_s if np.isfinite(due_s) else 0.0)
 
         workload = self.scenario.workload
-        if quiet_s > workload.deadline_s + workload.grace_s + RESPONSE_S:
+        if quiet_s > workload.deadline_s + workload.grace_s + REPLY_TIMEOUT_S:
             raise SystemFailure(
                 f"requests have no outcome, and the nodes have sent nothing for {quiet_s:.1f} s"
             )
@@ -474,11 +476,12 @@ class LiveSystem:
     def _send(self, dealer: Dealer | None, frames: list[Frame]) -> None:
         if dealer is None:
             raise SystemFailure("background load needs the address of the edge")
-        until_s = time.perf_counter() + RESPONSE_S
+        until_s = time.perf_counter() + REPLY_TIMEOUT_S
         while not dealer.send(frames):  # fails until the connection is there
             if time.perf_counter() > until_s or self._closing:
                 raise SystemFailure(
-                    f"a node accepted no message within {RESPONSE_S:g} s; is its process running?"
+                    f"a node accepted no message within {REPLY_TIMEOUT_S:g} s;"
+                    " is its process running?"
                 )
             self._poller.wait(0.001)
 

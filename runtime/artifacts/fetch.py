@@ -27,8 +27,8 @@ from drlctl.runtime.messages import (
 from drlctl.runtime.messages.artifacts import MAX_ASKED_CHUNKS
 from drlctl.runtime.transport.session import Session
 
-RESPONSE_S = 10.0
-"""Longest wait for a prediction of the controller."""
+REPLY_TIMEOUT_S = 10.0
+"""Longest wait for a reply from the controller."""
 AGAIN_S = 1.0
 """First wait before the open queries are repeated. It adapts to slow links."""
 QUEUE_S = 0.03
@@ -61,7 +61,7 @@ class DownloadWindow:
 
         In one round trip, the window at most doubles or halves.
 
-        `was_alone`: no other chunk arrived between this chunk's query and its prediction, so it did
+        `was_alone`: no other chunk arrived between this chunk's query and its reply, so it did
         not wait behind the download itself.
         """
         # The route may have become longer.
@@ -79,9 +79,11 @@ class DownloadWindow:
 def fetch_manifest(session: Session, model: str) -> Manifest:
     """Ask a device for the manifest of a model.
 
-    Raises the errors of `Session.ask`, and UnknownModel for an invalid prediction.
+    Raises the errors of `Session.ask`, and UnknownModel for an invalid reply.
     """
-    _, tensors = session.ask(ManifestQuery(request_id=0, model=model), ManifestFound, RESPONSE_S)
+    _, tensors = session.ask(
+        ManifestQuery(request_id=0, model=model), ManifestFound, REPLY_TIMEOUT_S
+    )
     manifest = parse_manifest(
         b"".join(tensor.tobytes() for tensor in tensors),
         f"the manifest of {model!r} from {session.address}",
@@ -168,9 +170,10 @@ def _receive_chunks(session: Session, file: StoredFile, offset: int) -> Iterator
     wait_s = AGAIN_S
     heard_at_s = time.perf_counter()
     while offset < file.num_bytes:
-        if time.perf_counter() - heard_at_s > RESPONSE_S:
+        if time.perf_counter() - heard_at_s > REPLY_TIMEOUT_S:
             raise PeerLost(
-                f"{session.address} did not deliver file {file.sha256[:12]} within {RESPONSE_S:g} s"
+                f"{session.address} did not deliver file {file.sha256[:12]}"
+                f" within {REPLY_TIMEOUT_S:g} s"
             )
 
         while (
@@ -199,10 +202,10 @@ def _receive_chunks(session: Session, file: StoredFile, offset: int) -> Iterator
                         f" of {chunk.num_bytes}"
                     )
                 sent_at_s = asked_at_s.pop(chunk.offset, -math.inf)
-                round_trip_s = min(time.perf_counter() - sent_at_s, RESPONSE_S)
+                round_trip_s = min(time.perf_counter() - sent_at_s, REPLY_TIMEOUT_S)
                 window.adapt(tensor.nbytes, round_trip_s, was_alone=sent_at_s >= heard_at_s)
                 heard_at_s = time.perf_counter()
-                wait_s = min(AGAIN_S + round_trip_s, RESPONSE_S)
+                wait_s = min(AGAIN_S + round_trip_s, REPLY_TIMEOUT_S)
                 yield offset, tensor.tobytes()[offset - chunk.offset :]
                 offset = chunk.offset + tensor.nbytes
                 next_offset = max(next_offset, offset)

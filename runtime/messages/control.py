@@ -126,7 +126,7 @@ class EpisodeStarted(Tagged, kw_only=True, omit_defaults=True):
 
     seed: int
     client: int = 0
-    """The client number of the StartEpisode that this replies."""
+    """The client number of the StartEpisode that this replies to."""
 
 
 class StatusQuery(Tagged, kw_only=True):

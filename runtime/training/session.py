@@ -57,7 +57,7 @@ Each node adds PREPARE_NODE_S, because nodes may share cores.
 POLL_S = 0.2
 CHECK_S = 2.0
 """Interval between checks that every node runs and has its role in the job."""
-RESPONSE_S = 5.0
+REPLY_TIMEOUT_S = 5.0
 SILENT_S = 10.0
 """A client that has not answered for so long counts as absent at the start."""
 
@@ -269,7 +269,7 @@ class FitSession:
         Raises PeerLost if the server, or one restarted in its place, does not answer within
         `patience_s`.
 
-        If the server has ended, raises PeerLost within RESPONSE_S.
+        If the server has ended, raises PeerLost within REPLY_TIMEOUT_S.
         """
         until_s = time.perf_counter() + patience_s
         while True:
@@ -287,7 +287,7 @@ class FitSession:
             self._await_ready(
                 self._server,
                 self._send_start(self._server),
-                until_s + RESPONSE_S,
+                until_s + REPLY_TIMEOUT_S,
                 lambda: self._check(self._server),
             )
 
@@ -349,10 +349,10 @@ class FitSession:
         asked = []
         for name in self._list_present():
             with suppress(PeerLost):
-                self._sessions[name].send(stop, timeout_s=RESPONSE_S)
+                self._sessions[name].send(stop, timeout_s=REPLY_TIMEOUT_S)
                 asked.append(name)
 
-        until_s = time.perf_counter() + RESPONSE_S
+        until_s = time.perf_counter() + REPLY_TIMEOUT_S
         for name in asked:
             with suppress(PeerLost):
                 self._sessions[name].answer(
@@ -390,7 +390,7 @@ class FitSession:
                 replies += [
                     (edge, reply)
                     for reply in invite_devices(
-                        self._sessions[edge], self._make_invitation(), RESPONSE_S
+                        self._sessions[edge], self._make_invitation(), REPLY_TIMEOUT_S
                     )
                 ]
             except PeerLost as exc:
@@ -468,13 +468,13 @@ class FitSession:
             raise MalformedMessage(f"{name}: expected FitReady, got {type(reply).__name__}")
         return reply
 
-    def _query(self, name: str, since_round: int, connect_s: float = RESPONSE_S) -> Message:
+    def _query(self, name: str, since_round: int, connect_s: float = REPLY_TIMEOUT_S) -> Message:
         request_id = next(_ids)
         self._sessions[name].send(
             FitQuery(request_id=request_id, job=self.job.name, since_round=since_round),
             timeout_s=connect_s,
         )
-        return self._sessions[name].answer(request_id, RESPONSE_S)
+        return self._sessions[name].answer(request_id, REPLY_TIMEOUT_S)
 
     def _await_reply(
         self, name: str, request_id: int, until_s: float, check: Callable[[], None]

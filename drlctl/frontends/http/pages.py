@@ -17,10 +17,10 @@ from urllib.parse import urlsplit
 from drlctl.http_server.connection import HttpRequest, HttpResponse
 from drlctl.monitoring.http_status import PAGE_HEADERS, Routes, make_asset_routes, make_file_route
 
-LIVE_PAGE = "drlctl.controller.dashboard"
+DASHBOARD_PACKAGE = "drlctl.controller.dashboard"
 """The package with the files of the dashboard."""
 OF_CONTROLLER = ("/events", "/request", "/metrics", "/status")
-RESPONSE_S = 5.0
+REPLY_TIMEOUT_S = 5.0
 """Longest silence of the controller. It sends an event each second."""
 
 
@@ -34,8 +34,8 @@ def make_page_routes(controller: str, script: str) -> Routes:
     """
     head = f'<script type="module" src="{script}"></script>'
     return {
-        "/": make_file_route(LIVE_PAGE if controller else __package__, "index.html", head),
-        **make_asset_routes(LIVE_PAGE, "page.css", "page.js", "elements.js"),
+        "/": make_file_route(DASHBOARD_PACKAGE if controller else __package__, "index.html", head),
+        **make_asset_routes(DASHBOARD_PACKAGE, "page.css", "page.js", "elements.js"),
         **make_asset_routes(__package__, "try.js", script),
         **{
             path: partial(forward, controller + path)
@@ -44,7 +44,9 @@ def make_page_routes(controller: str, script: str) -> Routes:
     }
 
 
-async def forward(url: str, request: HttpRequest, timeout_s: float = RESPONSE_S) -> HttpResponse:
+async def forward(
+    url: str, request: HttpRequest, timeout_s: float = REPLY_TIMEOUT_S
+) -> HttpResponse:
     """The response of `url` to the request's query.
 
     In HTTP/1.0, its body is all that follows the headers.
@@ -73,7 +75,7 @@ async def _stream_body(
     reader: asyncio.StreamReader, writer: asyncio.StreamWriter
 ) -> AsyncGenerator[bytes]:
     try:
-        while part := await asyncio.wait_for(reader.read(1 << 16), RESPONSE_S):
+        while part := await asyncio.wait_for(reader.read(1 << 16), REPLY_TIMEOUT_S):
             yield part
     except OSError:  # the controller has ended or hangs; browsers ask for the events again
         return

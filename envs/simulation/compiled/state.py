@@ -272,7 +272,7 @@ class QueuedJob:
     work_s: float
     """The job's duration if it is alone on its node."""
     expected_s: float
-    paced_s: float
+    accepted_s: float
     """`expected_s` at the slowdown that the node had when it accepted the job."""
     expires_at_s: float
     due_at_s: float
@@ -316,7 +316,7 @@ class NodeWorkers:
     """The expected duration of the jobs that wait."""
     slowdown: float = 1.0
     latest_slowdown: float = 1.0
-    paced_at_s: float = -math.inf
+    measured_at_s: float = -math.inf
     """The state of `SlowdownEstimate` (runtime/core/admission.py)."""
     expires_at_s: float = math.inf
     """On a server, no request times out before this."""

@@ -34,14 +34,14 @@ from drlctl.runtime.core.admission import CURRENT_S, ROUNDING_S, SMOOTHING, comp
 
 def estimate_slowdown(workers: NodeWorkers, now_s: float) -> float:
     """The recent duration of a node's jobs, relative to the expected one."""
-    return workers.slowdown if now_s - workers.paced_at_s <= CURRENT_S else 1.0
+    return workers.slowdown if now_s - workers.measured_at_s <= CURRENT_S else 1.0
 
 
 def estimate_least_slowdown(workers: NodeWorkers, now_s: float) -> float:
     """An optimistic estimate of the slowdown, on which refusals are based."""
     return (
         min(workers.slowdown, workers.latest_slowdown)
-        if now_s - workers.paced_at_s <= CURRENT_S
+        if now_s - workers.measured_at_s <= CURRENT_S
         else 1.0
     )
 
@@ -84,7 +84,7 @@ def _find_turn(sim: SimState, node: int, expires_at_s: float) -> tuple[int, floa
         before = get_job(sim, node, turn - 1)
         if before.expires_at_s <= expires_at_s or before.attempt == NONE:
             return turn, max(0.0, ahead_s)
-        ahead_s -= before.paced_s
+        ahead_s -= before.accepted_s
     return workers.first, 0.0
 
 
@@ -121,7 +121,7 @@ def offer_job(
     job.attempt = attempt
     job.work_s = work_s
     job.expected_s = expected_s
-    job.paced_s = estimate_slowdown(workers, env.now_s) * expected_s
+    job.accepted_s = estimate_slowdown(workers, env.now_s) * expected_s
     job.expires_at_s = expires_at_s
     job.due_at_s = expires_at_s - remainder_s
     job.is_cancelled = False
@@ -130,7 +130,7 @@ def offer_job(
     )
     workers.num_waiting += 1
     workers.num_wanted += 1
-    workers.waiting_s += job.paced_s
+    workers.waiting_s += job.accepted_s
     env.most_jobs = max(env.most_jobs, workers.num_running + workers.num_waiting)
     return True
 
@@ -178,7 +178,7 @@ def start_or_drop(sim: SimState, node: int) -> int:
 
 def _end_wait(workers: NodeWorkers, job: QueuedJob) -> None:
     workers.num_waiting -= 1
-    workers.waiting_s = max(0.0, workers.waiting_s - job.paced_s) if workers.num_waiting else 0.0
+    workers.waiting_s = max(0.0, workers.waiting_s - job.accepted_s) if workers.num_waiting else 0.0
 
 
 def _drop(sim: SimState, node: int, turn: int) -> None:
@@ -229,7 +229,7 @@ def finish_job(sim: SimState, node: int) -> int:
     ):
         workers.latest_slowdown = took_s / job.expected_s
         workers.slowdown *= 1 + SMOOTHING * min(workers.latest_slowdown / workers.slowdown - 1, 1.0)
-        workers.paced_at_s = job.done_at_s
+        workers.measured_at_s = job.done_at_s
 
     workers.num_wanted -= not job.is_cancelled
     workers.num_running -= 1

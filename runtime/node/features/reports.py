@@ -98,7 +98,7 @@ SLOW_BYTES_PER_S = 2.5e6
 """From this rate on, such a fleet needs only 2 % of its link for the usual period."""
 RECORD_BYTES = 1100
 """The usual size of one request in a report."""
-RESPONSE_S = 0.9
+REPLY_TIMEOUT_S = 0.9
 """The controller is away if it has not answered a report for this time."""
 
 
@@ -170,7 +170,9 @@ class Outbox:
             self.held.append((at_s, report))
 
         reports: list[DeviceReport] = []
-        while self.held and len(reports) < MAX_AT_ONCE and at_s - self._asked_at_s < RESPONSE_S:
+        while (
+            self.held and len(reports) < MAX_AT_ONCE and at_s - self._asked_at_s < REPLY_TIMEOUT_S
+        ):
             made_at_s, held = self.held.popleft()
             origins = tuple(
                 [

@@ -102,7 +102,7 @@ class Invitations:
         self._ports = ports
         self._job = ""
         self._terms = b""
-        self._answers: dict[bytes, Enrolment] = {}
+        self._enrolments: dict[bytes, Enrolment] = {}
         """Connection -> the device's reply, the latest last.
 
         A restarted device has another connection, so it is invited again.
@@ -116,16 +116,16 @@ class Invitations:
         invitation goes to all devices again. A FitReport marks the end of the replies.
         """
         downstream = self._ports.downstream.peers
-        known = self._answers if invite.terms == self._terms else {}
+        known = self._enrolments if invite.terms == self._terms else {}
         self._job = invite.job
         self._terms = invite.terms
         replies = [replace(reply, request_id=invite.request_id) for reply in known.values()]
-        self._answers = {
+        self._enrolments = {
             peer: reply for peer, reply in known.items() if peer in downstream and reply.is_final
         }
         end = FitReport(request_id=invite.request_id, job=self._job, phase="joining", round=0)
         for peer in downstream:
-            if peer not in self._answers:
+            if peer not in self._enrolments:
                 self._ports.down(peer, invite)
 
         for reply in replies:
@@ -135,14 +135,14 @@ class Invitations:
     def on_enrolment(self, device: bytes, enrolment: Enrolment) -> None:
         """Keep a device's reply."""
         if enrolment.job == self._job and device in self._ports.downstream.peers:
-            self._answers.pop(device, None)
-            self._answers[device] = enrolment
+            self._enrolments.pop(device, None)
+            self._enrolments[device] = enrolment
 
     def stop(self, stop: FitStop) -> None:
         """Tell the invited devices that the job has ended."""
         if not self._job or stop.job != self._job:
             return
         self._job = ""
-        self._answers = {}
+        self._enrolments = {}
         for peer in self._ports.downstream.peers:
             self._ports.down(peer, stop)

@@ -29,7 +29,7 @@ from drlctl.runtime.models.learn.transfer import make_resized_layer
 from drlctl.runtime.models.networks.factories import make_network
 from drlctl.runtime.training.common import flat
 from drlctl.runtime.training.common.layers import freeze_lowest_layers
-from drlctl.runtime.training.common.probe import is_same_reply, probe_network
+from drlctl.runtime.training.common.probe import is_same_output, probe_network
 from drlctl.runtime.training.common.tasks import Prepare
 from drlctl.runtime.training.data.job import load_job_data
 
@@ -61,7 +61,7 @@ def make_job_network(job: FitJob) -> nn.Module:
 
     network = return_logits(take_examples(network, facts), facts)
     # The probe is what the network answered on the trainer's host with made-up weights.
-    if facts.probe and not is_same_reply(probe_network(network, facts.input), facts.probe):
+    if facts.probe and not is_same_output(probe_network(network, facts.input), facts.probe):
         raise InvalidModel(
             f"{job.network.factory} has the same layers here as on the trainer's host, but gives"
             " other predictions; copy its code from there"

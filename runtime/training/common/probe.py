@@ -43,7 +43,7 @@ def probe_network(network: nn.Module, example: TensorSpec) -> tuple[float, ...]:
     return ()
 
 
-def is_same_reply(found: Sequence[float], expected: Sequence[float]) -> bool:
+def is_same_output(found: Sequence[float], expected: Sequence[float]) -> bool:
     """Whether two results of `probe_network` come from the same code. `expected` is not empty."""
     return len(found) == len(expected) and np.allclose(
         found, expected, rtol=0, atol=TOLERANCE * max(map(abs, expected))

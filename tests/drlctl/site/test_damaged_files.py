@@ -83,7 +83,7 @@ def started(folder: Path, *arguments: str) -> Iterator[str]:
         process.join()
 
 
-def assert_responses(device: Path) -> None:
+def assert_serves(device: Path) -> None:
     with Client(format_node_address(device, read_machine(device))) as client:
         assert client.infer(np.float32([[-1, 2, 3]]), deadline_s=LIMIT_S, tensors=True).tensors[
             "y"
@@ -112,7 +112,7 @@ def folders(tmp_path: Path) -> tuple[Path, Path]:
         "0.0.0.0:0",
     )
     with started(site, "init"), started(device, *joining):
-        assert_responses(device)
+        assert_serves(device)
         until(
             lambda: (
                 any(site.rglob("*.jsonl"))
@@ -156,15 +156,15 @@ def test_a_device_needs_only_its_key_and_its_release(folders: tuple[Path, Path])
             if path.name == "own.key":
                 assert_explained(path, output)
             else:
-                assert_responses(device)
+                assert_serves(device)
 
     with started(site, "init"):
         for _ in damage_each(device, is_of_release):
             with started(device, "join"):
-                assert_responses(device)
+                assert_serves(device)
         (device / "keys/own.key").write_text("")
         with started(device, "join", issue_token(site, "device", 600)[0]):
-            assert_responses(device)
+            assert_serves(device)
 
 
 def test_a_controller_needs_only_its_keys_and_its_release(folders: tuple[Path, Path]) -> None:

@@ -98,7 +98,7 @@ def test_a_wrong_order_gets_an_error_and_the_next_a_reply(data: np.ndarray, text
 def test_an_episode_starts_although_an_outage_has_lost_its_first_message(
     digits_model: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("drlctl.envs.live.system.RESPONSE_S", 0.05)
+    monkeypatch.setattr("drlctl.envs.live.system.REPLY_TIMEOUT_S", 0.05)
     model = (load_manifest(digits_model), load_sample(digits_model, "test"))
     with (
         Context() as context,

@@ -46,7 +46,7 @@ def test_a_site_refuses_a_network_with_random_weights(tmp_path: Path) -> None:
 def test_an_unknown_token_does_not_wait_for_the_time_limit(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, *, is_of_this_site: bool
 ) -> None:
-    monkeypatch.setattr("drlctl.site.machine.RESPONSE_S", 3600.0)
+    monkeypatch.setattr("drlctl.site.machine.REPLY_TIMEOUT_S", 3600.0)
     monkeypatch.setattr("drlctl.site.machine.GLANCE_S", 0.0)
     monkeypatch.setattr("drlctl.runtime.transport.guard.HANDSHAKE_S", 0.0)
     own = ensure_own_key(tmp_path / "site")

@@ -310,7 +310,7 @@ VALUES: dict[str, Any] = {
 READ_BY_COMMANDS = ("name", "description", "training", "evaluation", "fit", "job")
 
 
-def list_canaries(
+def list_other_values(
     kind: Any, key: str = "", default: Any = None, needed: tuple[str, ...] = ()
 ) -> Iterator[tuple[str, Any, tuple[str, ...]]]:
     """Each key below a type, with a value that is not its default, and the settings without which
@@ -318,12 +318,12 @@ def list_canaries(
     """
     match kind:
         case inspect.Metadata():
-            yield from list_canaries(kind.type, key, default, needed)
+            yield from list_other_values(kind.type, key, default, needed)
         case inspect.UnionType():
             for member in kind.types:
-                yield from list_canaries(member, key, default, needed)
+                yield from list_other_values(member, key, default, needed)
         case inspect.DictType():
-            yield from list_canaries(kind.value_type, f"{key}.one", None, needed)
+            yield from list_other_values(kind.value_type, f"{key}.one", None, needed)
         case inspect.StructType():
             if kind.tag:
                 needed += (f"{key}.{kind.tag_field}={kind.tag}",)
@@ -331,7 +331,7 @@ def list_canaries(
                 f"{key}.{field.name}=1" for field in kind.fields if field.required and key
             )
             for field in kind.fields:
-                yield from list_canaries(
+                yield from list_other_values(
                     field.type,
                     f"{key}.{field.name}".lstrip("."),
                     getattr(default, field.name, field.default),
@@ -378,7 +378,7 @@ def test_each_key_is_in_force_or_refused(site: Path, versions: list[Path]) -> No
     usual_costs = read_policy(site).cost_model
     reference = measure_reference(versions[0], usual)
     accepted = set()
-    for key, value, needed in list_canaries(inspect.type_info(Scenario), default=usual):
+    for key, value, needed in list_other_values(inspect.type_info(Scenario), default=usual):
         try:
             release, _ = publish(
                 site,

@@ -98,7 +98,7 @@ def test_the_sum_is_exact_whoever_drops_out_down_to_the_threshold(
 ) -> None:
     """Clients leave before sharing, sending or unmasking.
 
-    The survivors' sum is exact as long as three reply.
+    The survivors' sum is exact as long as three clients reply.
     """
     middle = min(middle, 2 - early)
     late = min(max(0, late), 5 - early - middle - 3)
