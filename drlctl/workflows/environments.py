@@ -411,11 +411,12 @@ def _attach_to_site(
     telemetry = ask_status(measured.folder, names[index]).telemetry
     speeds = read_reported_speeds(telemetry, pair.profile.model_version)
     cost_model = fit_to_speeds(build_cost_model(pair.profile, pair.scenario, decisions), speeds)
+    all_decisions = build_cost_model(pair.profile, pair.scenario)
 
     system = SiteDevice(
         measured.folder, names[index], pair, measured.model_dir, decisions, index=index, waits=waits
     )
-    return OffloadEnv(system, cost_model, **options)
+    return OffloadEnv(system, cost_model, all_decisions=all_decisions, **options)
 
 
 def load_pair(scenario: AnyScenario, profile: AnyProfile, model: str) -> ProfiledScenario:
