@@ -31,6 +31,7 @@ import psutil
 
 import drlctl
 from benchmarks.network.namespaces import become_device
+from benchmarks.tables import Recorder
 
 HERE = Path(__file__).parent
 FACTORY = "speech_network:Listener"
@@ -221,7 +222,12 @@ def main() -> None:
         with processes(work) as start:
             return finish(start(*arguments))
 
-    rows = []
+    table = Recorder().start_table(
+        "fit-speakers",
+        "One federated job, including the start of all processes",
+        {"system": "", "seed": "", "accuracy": ".1%"}
+        | dict.fromkeys(("seconds", "CPU seconds", "MB sent", "MB of memory"), ".0f"),
+    )
     for seed in given.seeds:
         plain(sys.executable, HERE / "flower_job.py", "first", seed, f"first-{seed}.safetensors")
         sound = ("--input", "1x8000", "--sampling-rate", 8000, "--classes", "digits.txt")
@@ -253,17 +259,7 @@ def main() -> None:
                 plain(sys.executable, HERE / "flower_job.py", "judge", result, *speakers)
             )
             figures = (cost.seconds, cost.cpu_s, cost.sent_bytes / 1e6, cost.memory_bytes / 1e6)
-            rows.append(
-                f"| {name} | {seed} | {accuracy:.1%} |"
-                f" {' | '.join(f'{figure:.0f}' for figure in figures)} |"
-            )
-            print(rows[-1])
-    print(
-        "\n| system | seed | accuracy | seconds | CPU seconds | MB sent | MB of memory |\n"
-        "|---|---|---|---|---|---|---|",
-        *sorted(rows),
-        sep="\n",
-    )
+            table.add(name, seed, accuracy, *figures)
 
 
 if __name__ == "__main__":

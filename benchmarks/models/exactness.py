@@ -45,6 +45,7 @@ from tritonclient.utils import np_to_triton_dtype
 from benchmarks.models import untouched
 from benchmarks.models.real_models import DRLCTL, MODELS, Model, examples
 from benchmarks.models.untouched import Tensors
+from benchmarks.tables import Recorder, TableWriter
 from drlctl.operate.local_site import find_free_port
 
 SETTINGS = {"default": "", "degrade": "--degrade"}
@@ -363,9 +364,15 @@ def format_counts(counts: Counter[str]) -> str:
 
 
 def check_site(
-    name: str, setting: str, questions: list[Question], exit_ends: list[int], folder: Path
+    name: str,
+    setting: str,
+    questions: list[Question],
+    exit_ends: list[int],
+    folder: Path,
+    *,
+    table: TableWriter,
 ) -> bool:
-    """Print a row of the table, and return whether it passes."""
+    """Add a row to the table, and return whether it passes."""
     with start_site(name, setting, folder) as url:
         named = ask_edge(url, questions[-1], exit_ends)
         calm = [reply for question in questions if (reply := ask(url, question))]
@@ -380,18 +387,17 @@ def check_site(
     lossy = Counter(
         choice for reply in replies for choice in find_lossy_choices(reply.how, len(exit_ends) - 1)
     )
-    cells = (
+    table.add(
         name,
         f"{TRIALS[name].num_examples} {TRIALS[name].sample}",
         setting,
         len(replies),
         num_equal,
-        f"{max(reply.difference for reply in replies):.1g}",
+        max(reply.difference for reply in replies),
         format_counts(Counter(reply.how["computed_on"] for reply in calm + busy)),
         len(questions) + NUM_AT_ONCE - len(calm + busy),
         format_counts(lossy),
     )
-    print(f"| {' | '.join(map(str, cells))} |", flush=True)
     return bool(calm and busy) and num_equal == len(replies) and not lossy
 
 
@@ -420,11 +426,20 @@ def main() -> None:
         parser.error(f"expected some of {', '.join(models)}; got {', '.join(unknown)}")
 
     sys.path.append(str(arguments.inputs / "ultraface"))
-    print(
-        "| model | sample | allowed | ok | equal | largest difference | the policy's places |"
-        " refused | lossy choices |"
+    columns = (
+        "model",
+        "sample",
+        "allowed",
+        "ok",
+        "equal",
+        "largest difference",
+        "the policy's places",
+        "refused",
+        "lossy choices",
     )
-    print("|---" * 9 + "|", flush=True)
+    table = Recorder().start_table(
+        "exactness", "Responses against the untouched model's", dict.fromkeys(columns, ".1g")
+    )
     failed = []
     for name in arguments.names:
         folder = arguments.work.resolve() / name
@@ -433,7 +448,7 @@ def main() -> None:
             exit_ends = add_model(models[name], arguments.inputs, folder)
             questions = make_questions(models[name], arguments.inputs, folder, arguments.num_inputs)
             verdicts = {
-                setting: check_site(name, setting, questions, exit_ends, folder)
+                setting: check_site(name, setting, questions, exit_ends, folder, table=table)
                 for setting in arguments.settings
             }
             failed += [

@@ -20,6 +20,7 @@ from unittest import mock
 
 import numpy as np
 
+from benchmarks.tables import Cell, Recorder
 from drlctl.runtime.artifacts.examples import load_exit_results
 from drlctl.runtime.artifacts.manifest import load_manifest
 from drlctl.runtime.inference.early_exit import calibrate_thresholds, take_exits
@@ -30,17 +31,27 @@ from drlctl.runtime.models.learn import trained_network
 from drlctl.runtime.models.learn.export import Untraceable
 from drlctl.runtime.models.spec.options import ModelOptions
 
+COLUMNS = {
+    "exits": "",
+    "images": "",
+    "first exit": ".1f",
+    "second exit": ".1f",
+    "last exit": ".1f",
+    "with thresholds": ".1f",
+    "time saved": ".1f",
+    "time to the first": ".0f",
+    "time to the second": ".0f",
+}
 
-def describe(folder: Path) -> str:
+
+def measure(folder: Path) -> list[Cell]:
+    """The figures of a built model with two early exits."""
     manifest = load_manifest(folder)
     info = manifest.variants["fp32"]
     results = load_exit_results(folder, "test", "fp32")
     costs_s = np.array(info.compute_exit_costs_s(manifest.exit_ends))
     places = costs_s / costs_s[-1]
-    exits = ", ".join(
-        f"{accuracy:.1%} after {place:.0%}"
-        for accuracy, place in zip(results.correct.mean(axis=1), places, strict=True)
-    )
+    first, second, last = 100 * results.correct.mean(axis=1)
 
     # The build gives thresholds only to trained exits.
     validation = load_exit_results(folder, "validation", "fp32")
@@ -48,10 +59,9 @@ def describe(folder: Path) -> str:
         validation.entropies, validation.correct, costs_s.tolist(), MAX_EARLY_EXIT_LOSS
     )
     taken = take_exits(results.entropies, thresholds)
-    return (
-        f"{len(taken)} | {exits} | {results.correct[taken, np.arange(len(taken))].mean():.1%} |"
-        f" {1 - places[taken].mean():.1%}"
-    )
+    accuracy = 100 * results.correct[taken, np.arange(len(taken))].mean()
+    time_saved = 100 * (1 - places[taken].mean())
+    return [len(taken), first, second, last, accuracy, time_saved, *(100 * places[:-1])]
 
 
 def main() -> None:
@@ -78,19 +88,14 @@ def main() -> None:
         epochs=given.epochs,
     )
     spec = make_spec(given.network, options)
-    print(
-        (
-            "| exits | images | accuracy of each, and its share of the time | accuracy with"
-            " thresholds | time saved |\n"
-        )
-        + "|---" * 5
-        + "|"
+    table = Recorder().start_table(
+        "exits", "Accuracies, and shares of the full network's time, in percent", COLUMNS
     )
     with tempfile.TemporaryDirectory() as cache:
         # The build fits the exits of a network that it cannot trace.
         with mock.patch.object(trained_network, "add_exits", side_effect=Untraceable):
-            print(f"| fitted | {describe(build_spec(spec, Path(cache)))} |", flush=True)
-        print(f"| trained | {describe(build_spec(spec, Path(cache)))} |")
+            table.add("fitted", *measure(build_spec(spec, Path(cache))))
+        table.add("trained", *measure(build_spec(spec, Path(cache))))
 
 
 if __name__ == "__main__":

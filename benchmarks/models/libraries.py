@@ -43,6 +43,7 @@ import drlctl
 from benchmarks.network.namespaces import Network, Site, become_device
 from benchmarks.serving.busy_site.machines import CGROUPS
 from benchmarks.serving.busy_site.quotas import set_quota
+from benchmarks.tables import Cell, Recorder
 from drlctl.operate.founding import issue_token
 from drlctl.operate.publishing import publish
 from drlctl.runtime.messages import ANSWERED, StatusReport
@@ -289,7 +290,7 @@ def kill_during_request(site: Site, is_over: threading.Event) -> None:
     site.kill("edge")
 
 
-def compare(plain: Call, patched: Call, num_calls: int, share: float) -> str:
+def compare(plain: Call, patched: Call, num_calls: int, share: float) -> list[Cell]:
     """The cells of a row. Raises AssertionError if the results differ."""
     times_s: dict[Call, list[float]] = {plain: [], patched: []}
     cpu_s: dict[Call, list[float]] = {plain: [], patched: []}
@@ -308,8 +309,8 @@ def compare(plain: Call, patched: Call, num_calls: int, share: float) -> str:
 
     plain_s, patched_s = (np.mean(own_s[1:]) for own_s in times_s.values())
     alone_s = np.mean(cpu_s[plain][1:]) / share
-    times = " | ".join(f"{time_s * 1e3:.1f}" for time_s in (alone_s, plain_s, patched_s))
-    return f"{len(times_s[plain]) - 1} | {times} | {alone_s / patched_s:.2f} | {difference:.1g}"
+    times_ms = [1e3 * float(time_s) for time_s in (alone_s, plain_s, patched_s)]
+    return [len(times_s[plain]) - 1, *times_ms, float(alone_s / patched_s), difference]
 
 
 def make_parser() -> argparse.ArgumentParser:
@@ -383,6 +384,7 @@ def main() -> None:
     parser = make_parser()
     args = parser.parse_args()
     become_device()
+    recorder = Recorder()
     machines = args.work / "machines"
     shutil.rmtree(machines, ignore_errors=True)
     machines.mkdir(parents=True)
@@ -421,11 +423,13 @@ def main() -> None:
         token = issue_token(site.folder, "device", 3600.0)[0]
         site.start("device", "device", "join", token, "--name", "device")
 
-        print(
-            "| situation | library | calls | alone ms | plain ms | patched ms | speed-up |"
-            " difference | offloaded |"
+        table = recorder.start_table(
+            "libraries",
+            "Calls of libraries, without and with drlctl's patch",
+            dict.fromkeys(("situation", "library", "calls"), "")
+            | dict.fromkeys(("alone ms", "plain ms", "patched ms"), ".1f")
+            | {"speed-up": ".2f", "difference": ".1g", "offloaded": ""},
         )
-        print("|---" * 9 + "|")
         for situation in args.situations:
             site.kill("device")  # so that it knows nothing of the link before
             set_link(network, LINKS_MBIT[situation])
@@ -435,7 +439,7 @@ def main() -> None:
                 before = count_offloaded()
                 with kill_server_meanwhile(site) if situation == "killed" else nullcontext():
                     cells = compare(plain[situation, name], load(), args.calls, args.share)
-                print(f"| {situation} | {name} | {cells} | {count_offloaded() - before} |")
+                table.add(situation, name, *cells, count_offloaded() - before)
 
 
 if __name__ == "__main__":

@@ -33,6 +33,7 @@ import numpy as np
 import onnxruntime
 from PIL import Image
 
+from benchmarks.tables import Cell, Recorder, Share
 from drlctl.client.client import Client
 from drlctl.runtime.core.topology import Topology
 from drlctl.runtime.node.launch import launch_nodes
@@ -420,7 +421,7 @@ def is_same(one: Found, other: Found) -> bool:
     return bool(shared >= MIN_OVERLAP * ((boxes[:, 1] - boxes[:, 0]).prod(1).sum() - shared))
 
 
-def measure(model: Model, work: Path, inputs: Path) -> str:
+def measure(model: Model, work: Path, inputs: Path) -> list[Cell]:
     """The model's row of the table."""
     target = model.find_target()
     folder = work / model.name
@@ -481,11 +482,8 @@ def measure(model: Model, work: Path, inputs: Path) -> str:
                     else []
                 )
     options = f"`{model.options}`" if model.options else "none"
-    difference = f"{max(differences):.1g}" if differences else "-"
-    return (
-        f"| {model.name} | {model.maker} | {options} | {num_stages} | {len(files)} {model.inputs} |"
-        f" {same} of {total} | {difference} |"
-    )
+    described = (model.name, model.maker, options, num_stages, f"{len(files)} {model.inputs}")
+    return [*described, Share(same, total), max(differences, default=None)]
 
 
 def main() -> None:
@@ -500,15 +498,17 @@ def main() -> None:
     arguments = parser.parse_args()
     os.environ["DRLCTL_CACHE"] = str(arguments.work.resolve() / "cache")
     sys.path.append(str(arguments.inputs / "ultraface"))
-    print(
-        "| model | publisher | options needed | stages | inputs | same prediction | largest"
-        " difference |\n|---|---|---|---|---|---|---|"
+    table = Recorder().start_table(
+        "real-models",
+        "Predictions against those of each publisher's own pipeline",
+        dict.fromkeys(("model", "publisher", "options needed", "stages", "inputs"), "")
+        | {"same prediction": "", "largest difference": ".1g"},
     )
     for model in MODELS:
         if model.name in arguments.names or not arguments.names:
             with redirect_stdout(sys.stderr):  # some pipelines print
                 row = measure(model, arguments.work, arguments.inputs)
-            print(row, flush=True)
+            table.add(*row)
 
 
 if __name__ == "__main__":

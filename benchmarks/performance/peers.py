@@ -42,10 +42,11 @@ import numpy as np
 import psutil
 from scipy import stats
 
+from benchmarks.tables import Interval, Recorder
 from drlctl.operate.founding import prepare_node, prepare_site
 from drlctl.operate.publishing import publish
 from drlctl.runtime.host.child import THREAD_VARIABLES
-from drlctl.runtime.host.limits import count_usable_cores, describe_processor
+from drlctl.runtime.host.limits import count_usable_cores
 from drlctl.runtime.messages import Tier
 from drlctl.site.machine import NodeOptions
 
@@ -176,12 +177,13 @@ def add_model(model: Path, images: Path) -> str:
     ]
 
 
-def with_interval(ratios: np.ndarray) -> str:
+def with_interval(ratios: np.ndarray) -> Interval:
     low, high = stats.t.interval(0.95, len(ratios) - 1, ratios.mean(), stats.sem(ratios))
-    return f"{ratios.mean():.2f} ({low:.2f} to {high:.2f})"
+    return Interval(ratios.mean(), low, high)
 
 
 def compare(floor: Row, rows: list[Row], num_rounds: int, duration_s: float) -> None:
+    recorder = Recorder()
     ratios = np.empty((len(rows), num_rounds, 2))
     floors = [floor.measure(duration_s)]
     for turn in range(num_rounds):
@@ -191,16 +193,15 @@ def compare(floor: Row, rows: list[Row], num_rounds: int, duration_s: float) -> 
             ratios[index, turn] = measured / np.mean(floors[-2:], axis=0)
 
     per_s, median_s = np.median(floors, axis=0)
-    print(
-        f"{describe_processor()}; ONNX Runtime alone: {per_s:.0f} requests/s on all cores,"
-        f" {median_s * 1e3:.1f} ms on one"
+    table = recorder.start_table(
+        "peers",
+        f"Relative to ONNX Runtime alone ({per_s:.0f} requests/s on all cores, and"
+        f" {median_s * 1e3:.1f} ms on one), with 95 % intervals",
+        {"server": "", "throughput": ".2f", "median latency": ".2f", "memory MB": ".0f"},
     )
-    print(f"{'':<14}{'throughput':>22}{'latency':>22}{'memory MB':>11}")
     for row, own in zip(rows, ratios, strict=True):
-        print(
-            f"{row.name:<14}{with_interval(own[:, 0]):>22}{with_interval(own[:, 1]):>22}"
-            f"{row.memory_bytes() / 1e6:>11.0f}"
-        )
+        throughput, latency = map(with_interval, own.T)
+        table.add(row.name, throughput, latency, row.memory_bytes() / 1e6)
 
 
 def main() -> None:

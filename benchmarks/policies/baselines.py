@@ -6,7 +6,7 @@ For each scenario it trains as `drlctl train SCENARIO --seeds 5` does, into OUT/
 that are there already are continued. Then all policies run the same episodes, with images of the
 test split. Constants are tuned and networks are chosen on other episodes. The bandits learn from
 outcomes, so they and the tuned queue price are a second comparison, in the event-driven simulator.
-It prints Markdown, and writes a run folder with CSV and LaTeX for each comparison into OUT/rule,
+It prints tables, and writes a run folder with CSV and LaTeX for each comparison into OUT/rule,
 OUT/regret and OUT/bandits.
 """
 
@@ -19,6 +19,7 @@ from pathlib import Path
 
 import msgspec
 
+from benchmarks.tables import Cell, Interval, Recorder, express_in_percent
 from drlctl.agents.heuristics.selection import Static
 from drlctl.agents.learned.bundle import load_bundle
 from drlctl.agents.tuning.held_out import HeldOut
@@ -113,8 +114,10 @@ def best_in_hindsight(part: SimulatedPart, others: Simulated) -> Results:
     ).results["fixed"]
 
 
-def markdown(summaries: Sequence[Summary], cell: Callable[[PolicySummary], str]) -> str:
-    """A table with a row for each policy, and a column for each scenario.
+def tabulate(
+    summaries: Sequence[Summary], cell: Callable[[PolicySummary], Cell]
+) -> list[list[Cell]]:
+    """A row for each policy, with a cell for each scenario.
 
     The rows are sorted by the mean of their costs over the reference's.
     """
@@ -125,9 +128,8 @@ def markdown(summaries: Sequence[Summary], cell: Callable[[PolicySummary], str])
                 policy.cost_mean / one.policies[str(one.reference)].cost_mean
             )
 
-    rows = [["policy", *(f"`{one.scenario}`" for one in summaries)], ["---"] * (1 + len(summaries))]
     names = sorted(ratios, key=lambda name: sum(ratios[name]) / len(ratios[name]))
-    rows += [
+    return [
         [
             name,
             *(
@@ -137,18 +139,14 @@ def markdown(summaries: Sequence[Summary], cell: Callable[[PolicySummary], str])
         ]
         for name in names
     ]
-    return "\n".join(f"| {' | '.join(row)} |" for row in rows)
 
 
-def _cost(policy: PolicySummary) -> str:
-    low, high = policy.cost_ci95
-    return f"{policy.cost_mean:.3f} [{low:.3f}, {high:.3f}]"
+def _cost(policy: PolicySummary) -> Cell:
+    return Interval(policy.cost_mean, *policy.cost_ci95)
 
 
-def _percent(policy: PolicySummary) -> str:
-    if policy.difference is None or (share := policy.difference.relative) is None:
-        return ""
-    return f"{100 * share.mean:+z.1f} [{100 * share.low:z.1f}, {100 * share.high:z.1f}]"
+def _percent(policy: PolicySummary) -> Cell:
+    return express_in_percent(policy.difference)
 
 
 def main() -> None:
@@ -160,6 +158,7 @@ def main() -> None:
     parser.add_argument("--episodes", type=int, default=200)
     parser.add_argument("--out", type=Path, default=Path("runs/baselines"))
     given = parser.parse_args()
+    recorder = Recorder()
     seeds = range(FIRST_SEED, FIRST_SEED + given.episodes)
     with ProgressLine() as progress:
         comparisons = [
@@ -167,14 +166,17 @@ def main() -> None:
         ]
 
     to_rule, to_bound, bandits = zip(*comparisons, strict=True)
-    print(f"SIMULATED: {given.episodes} episodes, {given.seeds} trainings, 95 % intervals")
-    print(f"\nMean cost of a request\n\n{markdown(to_rule, _cost)}")
-    print(f"\nCost compared with {RULE}, %\n\n{markdown(to_rule, _percent)}")
-    print(f"\nRegret: cost above the clairvoyant bound, %\n\n{markdown(to_bound, _percent)}")
-    print(
-        f"\nBandits compared with {RULE} in the event-driven simulator, %\n\n"
-        f"{markdown(bandits, _percent)}"
-    )
+    sample = f"{given.episodes} episodes, {given.seeds} trainings, 95 % intervals"
+    for name, title, summaries, cell, spec in (
+        ("cost", "mean cost of a request", to_rule, _cost, ".3f"),
+        ("gap", f"cost above that of {RULE}, in percent", to_rule, _percent, "+.1f"),
+        ("regret", "cost above the clairvoyant bound, in percent", to_bound, _percent, "+.1f"),
+        ("bandits", f"event-driven cost above {RULE}'s, in percent", bandits, _percent, "+.1f"),
+    ):
+        columns = {"policy": ""} | {f"`{one.scenario}`": spec for one in summaries}
+        table = recorder.start_table(f"baselines-{name}", f"SIMULATED {title} ({sample})", columns)
+        for row in tabulate(summaries, cell):
+            table.add(*row)
 
 
 if __name__ == "__main__":

@@ -26,6 +26,7 @@ from pathlib import Path
 
 from msgspec.structs import replace
 
+from benchmarks.tables import Cell, Recorder, express_in_percent
 from drlctl.agents.heuristics.greedy import Greedy
 from drlctl.agents.heuristics.pretrained import make_pretrained_policy
 from drlctl.agents.heuristics.queue_price import QueuePrice
@@ -124,8 +125,10 @@ def policies_for(
     return policies
 
 
-def compare(profiled: ProfiledScenario, given: argparse.Namespace) -> Mapping[str, str]:
-    """The cells of one row."""
+def compare(
+    profiled: ProfiledScenario, given: argparse.Namespace
+) -> Mapping[str, tuple[Cell, str]]:
+    """One row: heading -> the cell and its format."""
     scenario, profile = profiled
     judged = adapt_for_evaluation(on_traces(scenario, given.traces[1]))
     seeds = range(FIRST_SEED, FIRST_SEED + (given.episodes or scenario.scale_episodes(200)))
@@ -140,7 +143,7 @@ def compare(profiled: ProfiledScenario, given: argparse.Namespace) -> Mapping[st
             rule: simulate(each, profile, {rule: [policy]}, seeds, policy).results[rule]
             for rule, each in routed.items()
         }
-        extra = {}
+        extra: dict[str, tuple[Cell, str]] = {}
     else:
         policies = policies_for(
             on_traces(scenario, given.traces[0]),
@@ -148,19 +151,21 @@ def compare(profiled: ProfiledScenario, given: argparse.Namespace) -> Mapping[st
             given.trainings,
             fine_tune=given.fine_tune,
         )
-        extra = {"preparing, s of a core": f"{time.process_time() - began_at_s:.0f}"}
+        extra = {"preparing, s of a core": (time.process_time() - began_at_s, ".0f")}
         results = simulate(judged, profile, policies, seeds, policies["greedy"][0]).results
 
     (name, reference), *others = results.items()
-    cells = {"episodes": str(len(seeds)), name: f"{reference.mean('cost'):.3f}"}
-    cells["its worst device"] = f"{find_worst_device_cost(reference) or reference.mean('cost'):.3f}"
+    cost = reference.mean("cost")
+    cells: dict[str, tuple[Cell, str]] = {
+        "episodes": (len(seeds), ""),
+        name: (cost, ".3f"),
+        "its worst device": (find_worst_device_cost(reference) or cost, ".3f"),
+    }
     for label, arm in others:
-        found = compute_difference(arm, reference)
-        cells[label] = f"{found.text} ({found.interval})" if found is not None else ""
+        cells[f"{label}, %"] = (express_in_percent(compute_difference(arm, reference)), "+.1f")
         if arm.num_trainings > 1:
-            cells["its dearest training"] = (
-                f"{arm.average_by_training('cost').max() / reference.mean('cost') - 1:+.1%}"
-            )
+            worst_cost = arm.average_by_training("cost").max()
+            cells["its worst training, %"] = (100 * (worst_cost / cost - 1), "+.1f")
     return cells | extra
 
 
@@ -204,6 +209,7 @@ def main() -> None:
         help="a measured table in place of the scenario's profile",
     )
     given = parser.parse_args()
+    recorder = Recorder()
     base, profile = resolve(
         given.scenario,
         given.table and build_table_profile(load_tables(Path(given.table[0]), given.table[1])),
@@ -213,12 +219,13 @@ def main() -> None:
     ):
         cells = compare(ProfiledScenario(fleet(base, *row), profile), given)
         if not number:
-            print(
-                f"| devices | edges | load | {' | '.join(cells)} |\n"
-                + "|---" * (3 + len(cells))
-                + "|"
+            table = recorder.start_table(
+                "fleets",
+                "SIMULATED cost of the reference, and the others' above it, with 95 % intervals",
+                {"devices": "", "edges": "", "load": "g"}
+                | {heading: spec for heading, (_, spec) in cells.items()},
             )
-        print(f"| {' | '.join((*(f'{value:g}' for value in row), *cells.values()))} |", flush=True)
+        table.add(*row, *(cell for cell, _ in cells.values()))
 
 
 if __name__ == "__main__":

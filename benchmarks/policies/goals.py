@@ -20,6 +20,7 @@ from pathlib import Path
 import numpy as np
 from msgspec.structs import replace
 
+from benchmarks.tables import Cell, Recorder, TableWriter
 from drlctl.agents.heuristics.pretrained import make_pretrained_policy
 from drlctl.agents.heuristics.queue_price import QueuePrice
 from drlctl.agents.policy import BatchPolicy
@@ -44,6 +45,18 @@ BUDGETS = {
     "yolo": {"traffic_bytes": 13_700, "energy_joules": 0.312},
 }
 """Per request: half of the traffic and 70 % of the energy that version 0.3.0 used without goals."""
+DETAILS = {
+    "scenario": "",
+    "budget": "",
+    "policy": "",
+    "on time": ".2%",
+    "ms": ".0f",
+    "most used": ".0%",
+    "meet": "",
+    "possible": "",
+    "say violated": "",
+}
+SUMMARISED = ("pretrained", "pretrained without prices", "tuned heuristic")
 OF_TABLE = (
     "workload.rate_per_s=4",
     "workload.burst_rate_per_s=10",
@@ -118,7 +131,8 @@ def find_meeting(run: GoalRun) -> np.ndarray:
     )
 
 
-def compare(name: str, profiled: ProfiledScenario, budget: str) -> None:
+def compare(name: str, profiled: ProfiledScenario, budget: str, details: TableWriter) -> list[Cell]:
+    """Add a row for each policy to the details, and return the row of the summary."""
     short, profile = profiled
     period_s = NUM_REQUESTS / compute_mean_rate_per_s(short.workload)
 
@@ -141,11 +155,9 @@ def compare(name: str, profiled: ProfiledScenario, budget: str) -> None:
     )
     runs = {
         "pretrained": run(goals, make_pretrained_policy(action_set)),
-        "tuned rule": run(goals, QueuePrice(action_set)),
+        "tuned heuristic": run(goals, QueuePrice(action_set)),
     }
-    runs["pretrained policy without prices"] = run(
-        goals, hide_prices(make_pretrained_policy(action_set))
-    )
+    runs["pretrained without prices"] = run(goals, hide_prices(make_pretrained_policy(action_set)))
     fixed = []
     weight = "uplink_per_byte" if budget == "traffic_bytes" else "energy_per_joule"
     for miss, cost in itertools.product((30.0, 300.0, 3000.0), (0.1, 1.0, 10.0, 100.0)):
@@ -155,10 +167,10 @@ def compare(name: str, profiled: ProfiledScenario, budget: str) -> None:
         fixed.append(run(goals, hide_prices(QueuePrice(replace(action_set, objective=objective)))))
     possible = np.any([find_meeting(each) for each in (*runs.values(), *fixed)], axis=0)
     runs["best weights"] = max(fixed, key=lambda each: find_meeting(each).sum())
-    print(
-        f"| {name} | none | pretrained policy | {today.in_time:.2%} | {1e3 * today.latency_s:.0f} |"
-        " | | | |"
-    )
+    num_possible = int(possible.sum())
+    num_meeting = {policy: int(find_meeting(found).sum()) for policy, found in runs.items()}
+
+    details.add(name, "none", "pretrained", today.in_time, 1e3 * today.latency_s, *[None] * 4)
     for policy, found in runs.items():
         used = [view.value / view.limit for _, view in found.devices]
         missed = [
@@ -166,13 +178,12 @@ def compare(name: str, profiled: ProfiledScenario, budget: str) -> None:
             for (time, _), meets in zip(found.devices, find_meeting(found), strict=True)
             if not meets
         ]
-        figures = (
-            f"{found.in_time:.2%} | {1e3 * found.latency_s:.0f} | {max(used):.0%} |"
-            f" {find_meeting(found).sum()} | {possible.sum()}"
-        )
-        print(
-            f"| {name} | {budget} | {policy} | {figures} | {missed.count('violated')} |", flush=True
-        )
+        figures = (found.in_time, 1e3 * found.latency_s, max(used))
+        counts = (num_meeting[policy], num_possible, missed.count("violated"))
+        details.add(name, budget, policy, *figures, *counts)
+
+    resource = budget.partition("_")[0]
+    return [name, resource, *(num_meeting[policy] for policy in SUMMARISED), num_possible]
 
 
 def main() -> None:
@@ -190,14 +201,9 @@ def main() -> None:
             f"{min(unknown)} has no budgets; add them to BUDGETS in benchmarks/policies/goals.py"
         )
 
-    print(
-        (
-            "| scenario | budget | policy | in time | ms | most used | meet | possible | say"
-            " violated |\n"
-        )
-        + "|---" * 9
-        + "|"
-    )
+    recorder = Recorder()
+    details = recorder.start_table("goals-details", "SIMULATED cameras, by policy", DETAILS)
+    summary = []
     with tempfile.TemporaryDirectory() as folder:
         for name, (scenario, profile) in profiled_scenarios.items():
             rate = write_drives(
@@ -205,17 +211,17 @@ def main() -> None:
                 NUM_REQUESTS / compute_mean_rate_per_s(scenario.workload),
                 Path(folder, name),
             )
-            for budget in BUDGETS[name]:
-                compare(
-                    name,
-                    on_uplink(
-                        ProfiledScenario(
-                            override_settings(scenario, ["objective.error=20"]), profile
-                        ),
-                        rate,
-                    ),
-                    budget,
-                )
+            scenario_with_errors = override_settings(scenario, ["objective.error=20"])
+            profiled = on_uplink(ProfiledScenario(scenario_with_errors, profile), rate)
+            summary += [compare(name, profiled, budget, details) for budget in BUDGETS[name]]
+
+    table = recorder.start_table(
+        "goals",
+        "Number of SIMULATED cameras that met both their SLO and their budget",
+        dict.fromkeys(("scenario", "budget", *SUMMARISED, "any of 15 policies"), ""),
+    )
+    for row in summary:
+        table.add(*row)
 
 
 if __name__ == "__main__":

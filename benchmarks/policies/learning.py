@@ -20,6 +20,7 @@ import numpy as np
 from matplotlib.axes import Axes
 from matplotlib.figure import Figure
 
+from benchmarks.tables import Recorder
 from drlctl.agents.learned.bundle import load_bundle
 from drlctl.agents.learned.policy import BundlePolicy
 from drlctl.agents.training.configs import CONFIGS
@@ -38,10 +39,10 @@ NUM_EPISODES, FIRST_EPISODE = 400, 5000
 NUM_COLUMNS = 3
 
 
-def compare(name: str, given: argparse.Namespace, plot: Axes) -> list[str]:
+def compare(name: str, given: argparse.Namespace, plot: Axes) -> list[float]:
     """Train and plot in one scenario.
 
-    Returns a cell for each algorithm: the mean over the seeds, and the worst one.
+    Returns two cells for each algorithm: the mean over the seeds, and the worst one.
     """
     scenario, profile = ensure_pair(load_scenario(name))
     decisions = build_action_set_costs(scenario, profile).decisions
@@ -83,7 +84,7 @@ def compare(name: str, given: argparse.Namespace, plot: Axes) -> list[str]:
                 alpha=0.7,
                 label=None if trained.seed else algo.upper(),
             )
-        cells.append(f"{np.mean(percents):+z.1f} ({max(percents):+z.1f})")
+        cells += [float(np.mean(percents)), max(percents)]
 
     plot.axhline(
         curve[0].heuristic_cost, color="black", linestyle="--", label="queue price, not tuned"
@@ -111,11 +112,15 @@ def main() -> None:
     given = parser.parse_args()
     num_rows = math.ceil(len(given.scenarios) / NUM_COLUMNS)
     figure = Figure((4 * NUM_COLUMNS, 3 * num_rows), layout="constrained")
-    print("Cost against the tuned heuristic, %: mean of the seeds (worst seed)\n")
-    print(f"| scenario | {' | '.join(given.algos).upper()} |\n|---|{'---|' * len(given.algos)}")
+    headings = [f"{algo.upper()}, {of}" for algo in given.algos for of in ("mean", "worst seed")]
+    table = Recorder().start_table(
+        "learning",
+        "SIMULATED cost of the requests above that of the tuned heuristic, in percent",
+        {"scenario": ""} | dict.fromkeys(headings, "+.1f"),
+    )
     for number, name in enumerate(given.scenarios, start=1):
         cells = compare(name, given, figure.add_subplot(num_rows, NUM_COLUMNS, number))
-        print(f"| {name} | {' | '.join(cells)} |", flush=True)
+        table.add(name, *cells)
         if number == 1:
             figure.legend(loc="outside lower center", ncols=len(given.algos) + 1, frameon=False)
         figure.savefig(given.out / "curves.png")

@@ -18,6 +18,7 @@ from pathlib import Path
 
 import numpy as np
 
+from benchmarks.tables import Margin, Recorder, Share
 from drlctl.agents.heuristics.overflow import OffloadUnlessFull
 from drlctl.agents.heuristics.pretrained import make_pretrained_policy
 from drlctl.agents.heuristics.queue_price import QueuePrice
@@ -78,9 +79,9 @@ def compare(part: Part, progress: Progress) -> dict[str, float]:
     }
 
 
-def describe_mean(percents: np.ndarray) -> str:
+def estimate_mean(percents: np.ndarray) -> Margin:
     """The mean, with two standard errors."""
-    return f"{percents.mean():+z.1f} ±{2 * percents.std() / len(percents) ** 0.5:.1f}"
+    return Margin(percents.mean(), 2 * percents.std() / len(percents) ** 0.5)
 
 
 def main() -> None:
@@ -109,6 +110,7 @@ def main() -> None:
     parser.add_argument("--ray", default="", help="address of a Ray cluster")
     parser.add_argument("--out", type=Path, default=Path("runs/pretrained"))
     given = parser.parse_args()
+    recorder = Recorder()
     given.out.mkdir(parents=True, exist_ok=True)
     measured = (
         write_uplinks(given.traces, given.out.resolve() / "uplinks.jsonl") if given.traces else None
@@ -129,15 +131,15 @@ def main() -> None:
         results.append(percents)
 
     rows = {name: np.array([percents[name] for percents in results]) for name in results[0]}
-    print(
-        "| cost against the tuned heuristic, % | mean | median | worst | scenarios within 3 % |\n"
-        "|---|---|---|---|---|"
+    table = recorder.start_table(
+        "pretrained",
+        "SIMULATED cost above that of the tuned plain heuristic, in percent, with two standard"
+        " errors",
+        {"policy": "", "mean": "+.1f", "median": "+.1f", "worst": "+.0f", "at most 3 % above": ""},
     )
     for name, row in rows.items():
-        print(
-            f"| {name} | {describe_mean(row)} | {np.median(row):+z.1f} | {row.max():+.0f} |"
-            f" {(row <= 3).sum()} of {len(row)} |"
-        )
+        close = Share((row <= 3).sum(), len(row))
+        table.add(name, estimate_mean(row), np.median(row), row.max(), close)
 
 
 if __name__ == "__main__":

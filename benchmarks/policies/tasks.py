@@ -27,6 +27,7 @@ from stable_baselines3.common.callbacks import BaseCallback
 from stable_baselines3.common.vec_env import VecNormalize
 
 import drlctl
+from benchmarks.tables import Cell, Interval, Recorder
 from drlctl.console.output import ProgressLine
 from drlctl.envs.tasks import TASKS
 from drlctl.experiments.results.stats import estimate_saving
@@ -146,7 +147,7 @@ def compute_gap_percent(costs: Any, baselines: TaskBaselines) -> float:
     return float(100 * (np.mean(costs) / baselines.reference.mean() - 1))
 
 
-def describe_gap(costs_by_seed: np.ndarray, baselines: TaskBaselines) -> str:
+def estimate_gap(costs_by_seed: np.ndarray, baselines: TaskBaselines) -> Interval:
     """The gap of costs [seeds, episodes], with a 95 % interval.
 
     The interval covers both the episodes and the training seeds.
@@ -158,20 +159,20 @@ def describe_gap(costs_by_seed: np.ndarray, baselines: TaskBaselines) -> str:
     )
     assert saving is not None, "the costs of tasks are positive"
     gap = -saving
-    return f"{100 * gap.mean:+z.1f} ({100 * gap.low:+z.1f} to {100 * gap.high:+z.1f})"
+    return Interval(100 * gap.mean, 100 * gap.low, 100 * gap.high)
 
 
-def make_row(curves: dict[str, list[Curve]], baselines: TaskBaselines) -> dict[str, str]:
+def make_row(curves: dict[str, list[Curve]], baselines: TaskBaselines) -> dict[str, Cell]:
     """The cells of a task, by their headings."""
     first_algo, first_curves = next(iter(curves.items()))
     untrained = [curve[0]["costs"] for curve in first_curves]
-    cells = {
-        "greedy": f"{compute_gap_percent(baselines.greedy, baselines):+.0f}",
-        "best constant": f"{compute_gap_percent(baselines.constant, baselines):+.0f}",
-        f"untrained {first_algo.upper()}": f"{compute_gap_percent(untrained, baselines):+.0f}",
+    cells: dict[str, Cell] = {
+        "greedy": compute_gap_percent(baselines.greedy, baselines),
+        "best constant": compute_gap_percent(baselines.constant, baselines),
+        f"untrained {first_algo.upper()}": compute_gap_percent(untrained, baselines),
     }
     for algo, of_seeds in curves.items():
-        cells[algo.upper()] = describe_gap(
+        cells[algo.upper()] = estimate_gap(
             np.array([curve[-1]["costs"] for curve in of_seeds]), baselines
         )
     return cells
@@ -247,6 +248,7 @@ def main() -> None:
     if unknown := [task_id for task_id in given.tasks if task_id not in TASKS]:
         parser.error(f"expected tasks among {', '.join(TASKS)}, got {unknown[0]}")
 
+    recorder = Recorder()
     given.out.mkdir(parents=True, exist_ok=True)
     curves = run_trainings(given)
     (given.out / "curves.json").write_text(
@@ -255,14 +257,14 @@ def main() -> None:
     baselines = {task_id: score_baselines(task_id) for task_id in given.tasks}
     rows = {task_id: make_row(curves[task_id], baselines[task_id]) for task_id in given.tasks}
 
-    headings = list(rows[given.tasks[0]])
-    print(
-        f"Cost above the tuned heuristic's, %, after {given.steps:,} steps with {given.seeds} seeds"
-        " (95 % interval)\n"
+    table = recorder.start_table(
+        "tasks",
+        f"SIMULATED cost above that of the tuned heuristic after {given.steps:,} steps with"
+        f" {given.seeds} seeds, in percent, with 95 % intervals",
+        {"task": ""} | dict.fromkeys(rows[given.tasks[0]], "+.1f"),
     )
-    print(f"| task | {' | '.join(headings)} |\n|---|{'---|' * len(headings)}")
     for task_id, cells in rows.items():
-        print(f"| `{task_id.removeprefix('drlctl/')}` | {' | '.join(cells.values())} |")
+        table.add(f"`{task_id.removeprefix('drlctl/')}`", *cells.values())
 
     draw_curves(curves, baselines).savefig(given.out / "curves.png", dpi=110)
 

@@ -35,6 +35,7 @@ from collections.abc import Mapping, Sequence
 from contextlib import closing
 from functools import partial
 from pathlib import Path
+from statistics import fmean
 from typing import NamedTuple
 
 import numpy as np
@@ -42,6 +43,7 @@ from msgspec.structs import asdict, replace
 from numpy.typing import NDArray
 
 from benchmarks.policies.in_process import Federated
+from benchmarks.tables import Interval, Recorder, TableWriter
 from drlctl.agents.heuristics.queue_price import QueuePrice
 from drlctl.agents.heuristics.tau_rules import TauControl
 from drlctl.agents.learned.bundle import Bundle, load_bundle
@@ -75,6 +77,27 @@ NUM_WINDOWS = 10
 FORECAST_PACES = (0.95, 0.97, 0.99, 1.01, 1.03, 1.05)
 OTHER_PACES = (0.96, 0.98, 1.02, 1.04)
 FIXED = "best fixed tau"
+SAVINGS = {
+    "tau": "",
+    "episodes": "",
+    "cost": ".0f",
+    "requests": ".0f",
+    "last loss": ".3f",
+    "saves (95 % interval)": ".1f",
+    "tuned constants": "",
+}
+LIVE = {
+    "tau": "",
+    "seed": "",
+    "cost": ".0f",
+    "requests": ".0f",
+    "last loss": ".3f",
+    "rounds": "",
+    "mean tau": ".1f",
+    "missed": ".1%",
+    "fallbacks": ".1%",
+    "simulated cost": ".0f",
+}
 Indices = NDArray[np.int64]
 
 
@@ -257,9 +280,10 @@ def with_real_training(profile: Profile, job: FitJob) -> Profile:
 
 
 class Savings:
-    """Prints rows of the table: savings against `fixed`, paired by episode."""
+    """Adds rows to a table of SAVINGS: savings against `fixed`, paired by episode."""
 
-    def __init__(self, episodes: Episodes, fixed: Contender) -> None:
+    def __init__(self, table: TableWriter, episodes: Episodes, fixed: Contender) -> None:
+        self._table = table
         self._episodes = episodes
         self._fixed = fixed
         self._reference = episodes.run(fixed)
@@ -279,23 +303,11 @@ class Savings:
         saves = estimate_mean(
             list(of_episodes[:, None]), [savings.mean(axis=1)] if len(runs) > 1 else []
         )
-        means = (
-            f"{total.shape[1]:>9}{total.mean():>8.0f}{requests.mean():>10.0f}{loss.mean():>11.3f}"
-        )
-        print(
-            f"{name:<44}{means}{saves.mean:>8.1f}"
-            f"  {f'{saves.low:.1f} to {saves.high:.1f}':<16}{note}",
-            flush=True,
+        means = (total.mean(), requests.mean(), loss.mean())
+        self._table.add(
+            name, total.shape[1], *means, Interval(saves.mean, saves.low, saves.high), note
         )
         return of_episodes
-
-
-def print_header(title: str) -> None:
-    print(
-        f"\n{title:<44}{'episodes':>9}{'cost':>8}{'requests':>10}{'last loss':>11}{'saves':>8}  95"
-        " % interval",
-        flush=True,
-    )
 
 
 def learned(bundle: Bundle, scenario: Scenario) -> Contender:
@@ -310,17 +322,19 @@ def on_traces(scenario: Scenario, path: str, tech: str) -> Scenario:
     return replace(scenario, topology=replace(scenario.topology, uplink=uplink))
 
 
-def show_hindsight(scenario: Scenario, profile: Profile, fixed: Contender, seeds: Indices) -> None:
+def show_hindsight(
+    recorder: Recorder, scenario: Scenario, profile: Profile, fixed: Contender, seeds: Indices
+) -> None:
     """What knowing the future saves, and how much of it is luck."""
-    print_header("tau, knowing the future")
+    table = recorder.start_table("tau-hindsight", "SIMULATED costs, knowing the future", SAVINGS)
     constant, schedule = hindsight(scenario, profile, fixed, seeds, (1.0,))
-    exact = Savings(Episodes(scenario, profile, seeds), fixed)
+    exact = Savings(table, Episodes(scenario, profile, seeds), fixed)
     exact.show("best tau of each episode, in hindsight", constant)
     whole = exact.show("best schedule in hindsight", schedule)
-    other = Savings(Episodes(scenario, profile, seeds, paces=OTHER_PACES), fixed)
+    other = Savings(table, Episodes(scenario, profile, seeds, paces=OTHER_PACES), fixed)
     other.show("that schedule, at other paces", schedule)
     _, forecast = hindsight(scenario, profile, fixed, seeds, FORECAST_PACES)
-    most = Savings(Episodes(scenario, profile, seeds, paces=FORECAST_PACES), fixed).show(
+    most = Savings(table, Episodes(scenario, profile, seeds, paces=FORECAST_PACES), fixed).show(
         "best schedule of a forecast", forecast
     )
     least = other.show("that schedule, at other paces", forecast)
@@ -335,7 +349,11 @@ def show_hindsight(scenario: Scenario, profile: Profile, fixed: Contender, seeds
 
 
 def show_live(
-    scenario: Scenario, profile: Profile, taus: Mapping[str, TauControl], seeds: Sequence[int]
+    recorder: Recorder,
+    scenario: Scenario,
+    profile: Profile,
+    taus: Mapping[str, TauControl],
+    seeds: Sequence[int],
 ) -> None:
     """Each episode on live nodes, and its cost in the simulator.
 
@@ -343,18 +361,7 @@ def show_live(
     """
     action_set = build_action_set_costs(scenario, profile)
     policy = QueuePrice(action_set)
-    columns = (
-        "seed",
-        "cost",
-        "requests",
-        "last loss",
-        "rounds",
-        "mean tau",
-        "missed",
-        "fallbacks",
-        "simulated",
-    )
-    print(f"\n{'tau, LIVE':<28}" + "".join(f"{column:>10}" for column in columns), flush=True)
+    table = recorder.start_table("tau-live", "Costs of LIVE episodes", LIVE)
     with (
         stage_cost_model(action_set) as path,
         closing(
@@ -371,17 +378,14 @@ def show_live(
             assert job is not None
             requests = sum(compute_cost(scenario.objective, outcome) for outcome in outcomes)
             total = requests + scenario.objective.loss_drop * job.final_loss
-            missed = np.mean([OutcomeQuantities(outcome).miss for outcome in outcomes])
-            fallbacks = np.mean([outcome.decided_by == "fallback" for outcome in outcomes])
+            missed = fmean(OutcomeQuantities(outcome).miss for outcome in outcomes)
+            fallbacks = fmean(outcome.decided_by == "fallback" for outcome in outcomes)
             simulated = (
                 Episodes(scenario, profile, np.array([seed])).run(Contender(policy, tau)).total[0]
             )
-            print(
-                f"{name:<28}{seed:>10}{total:>10.0f}{requests:>10.0f}{job.final_loss:>10.3f}"
-                f"{job.num_rounds:>10}{job.num_steps / max(job.num_rounds, 1):>10.1f}"
-                f"{missed:>10.1%}{fallbacks:>10.1%}{simulated:>10.0f}",
-                flush=True,
-            )
+            mean_tau = job.num_steps / max(job.num_rounds, 1)
+            of_job = (job.final_loss, job.num_rounds, mean_tau)
+            table.add(name, seed, total, requests, *of_job, missed, fallbacks, simulated)
 
 
 def parse_options() -> argparse.Namespace:
@@ -474,6 +478,7 @@ def list_neighbouring_taus(scenario: Scenario, tau: int) -> tuple[int, ...]:
 
 def main() -> None:
     options = parse_options()
+    recorder = Recorder()
     scenario, profile = ensure_pair(
         load_scenario(options.scenario, settings=options.set), path=options.profile
     )
@@ -491,39 +496,44 @@ def main() -> None:
     fixed = ruled(rules[FIXED])
 
     def show_policies(
-        title: str, profile: Profile, num_episodes: int, names: Sequence[str]
+        file: str, title: str, profile: Profile, num_episodes: int, names: Sequence[str]
     ) -> Savings:
-        print_header(title)
-        table = Savings(Episodes(new, profile, FIRST_SEED + np.arange(num_episodes)), fixed)
+        episodes = Episodes(new, profile, FIRST_SEED + np.arange(num_episodes))
+        table = Savings(recorder.start_table(file, title, SAVINGS), episodes, fixed)
         for name in names:
             table.show(name, fixed if name == FIXED else ruled(rules[name]), note=str(rules[name]))
         show_agents(table, agents, queue_price)
         return table
 
     if options.episodes:
-        table = show_policies("tau", profile, options.episodes, list(rules))
+        table = show_policies("tau", "SIMULATED costs", profile, options.episodes, list(rules))
         if agents:
             table.show("learned, and it decides the requests too", *agents)
         # On other traces, another fixed tau may be the best.
         for tau in list_neighbouring_taus(known, fixed.tau.spec.tau):
             table.show(f"fixed tau {tau}", ruled(TauControl(make_fixed_tau(known.fit, tau))))
     if options.hindsight:
-        show_hindsight(new, profile, fixed, FIRST_SEED + np.arange(options.hindsight))
+        show_hindsight(recorder, new, profile, fixed, FIRST_SEED + np.arange(options.hindsight))
     if options.real:
         show_policies(
-            "tau, with real training",
+            "tau-real",
+            "SIMULATED costs, with real training",
             with_real_training(profile, new.fit),
             options.real,
             [FIXED, "threshold tau"],
         )
         show_policies(
-            "the same episodes with the model", profile, options.real, [FIXED, "threshold tau"]
+            "tau-modelled",
+            "The same episodes with the convergence model",
+            profile,
+            options.real,
+            [FIXED, "threshold tau"],
         )
     if options.live:
         live = rules | {
             f"learned {number}": agent.tau for number, agent in enumerate(agents, start=1)
         }
-        show_live(adapt_for_evaluation(new), profile, live, options.live)
+        show_live(recorder, adapt_for_evaluation(new), profile, live, options.live)
 
 
 if __name__ == "__main__":

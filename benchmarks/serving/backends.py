@@ -31,6 +31,7 @@ import onnxruntime as ort
 import psutil
 from PIL import Image
 
+from benchmarks.tables import Recorder, Share, TableWriter
 from drlctl import Client
 from drlctl.runtime.errors import DrlctlError
 
@@ -99,7 +100,9 @@ def ask(client: Client, example: Example) -> tuple[bool, bool, bool, float]:
     )
 
 
-def play(phase: str, client: Client, examples: list[Example], duration_s: int) -> None:
+def play(
+    phase: str, table: TableWriter, client: Client, examples: list[Example], duration_s: int
+) -> None:
     with ThreadPoolExecutor(8) as pool:
         asked = []
         for example in itertools.islice(itertools.cycle(examples), RATE_PER_S * duration_s):
@@ -110,11 +113,8 @@ def play(phase: str, client: Client, examples: list[Example], duration_s: int) -
     status = subprocess.run(
         [*DRLCTL, "status"], capture_output=True, text=True, check=False
     ).stdout.partition("\n\n")[0]
-    counts = (
-        f"{sum(on_time)} of {len(asked)} | {sum(wrong)} | {sum(on_edge)} |"
-        f" {1e3 * np.median(took_s):.0f}"
-    )
-    print(f"| {phase} | {counts} | {' '.join(status.split())} |", flush=True)
+    median_ms = 1e3 * np.median(took_s)
+    table.add(phase, Share(sum(on_time), len(asked)), sum(wrong), sum(on_edge), median_ms, status)
 
 
 def main() -> None:
@@ -127,6 +127,7 @@ def main() -> None:
     parser.add_argument("--python", default=sys.executable, help="of the server")
     parser.add_argument("--seconds", type=int, default=25, help="of each phase")
     given = parser.parse_args()
+    recorder = Recorder()
     serving = (given.python, "-m", "benchmarks.serving.backend_servers", given.server)
     examples = list(compute_examples(given.model, given.images))
     with tempfile.TemporaryDirectory() as folder, ExitStack() as stack:
@@ -162,12 +163,11 @@ def main() -> None:
             start(*DRLCTL, "join", token, "--name", "camera", stdout=subprocess.PIPE)
         )
         assert any("ready" in line for line in device.stdout or ()), "the device did not start"
-        requests = (stack.enter_context(Client(DEVICE)), examples, given.seconds)
-        print(
-            "| server | in time | wrong | from the edge | median ms | status at the end |\n"
-            + "|---" * 6
-            + "|"
+        columns = ("server", "on time", "wrong", "from the edge", "median ms", "status at the end")
+        table = recorder.start_table(
+            "backends", "Requests while the backend fails", dict.fromkeys(columns, ".0f")
         )
+        requests = (table, stack.enter_context(Client(DEVICE)), examples, given.seconds)
         with start(*serving, given.model, PORT) as server:
             play("starts", *requests)
             send_signal(server, signal.SIGSTOP)

@@ -1,1 +1,1 @@
-"""The generator of docs/reference/, which `python -m docs.generate` writes from the code."""
+"""The generator of docs/reference/ and of the tables of results: `python -m docs.generate`."""

@@ -13,7 +13,15 @@ import pytest
 from benchmarks.network.namespaces import why_impossible
 from benchmarks.serving.busy_site.play import Played, Reply, score_prediction
 from benchmarks.serving.busy_site.results import SiteRun, print_targets, print_verdict
-from benchmarks.serving.busy_site.situations import Arrival, Fault, Situation, compute_bound
+from benchmarks.serving.busy_site.situations import (
+    TEN_ROWS,
+    Arrival,
+    Fault,
+    Situation,
+    compute_bound,
+)
+from benchmarks.serving.busy_site.tables import write_tables
+from benchmarks.tables import PUBLISHED, Margin, Recorder, read_table
 from tests.support.models.onnx_files import COLOURS, EYE, paint, write
 
 
@@ -70,9 +78,12 @@ def test_drlctl_and_its_rivals_give_the_untouched_models_answers(tmp_path: Path)
         } == {True}, run
 
 
+DETAILS = {"exact": True, "computed_on": "edge"}
+
+
 def make_run(system: str, situation: str, num_on_time: int, seed: int = 1) -> SiteRun:
     replies = [
-        Reply(0.0, 0.1, is_on_time=index < num_on_time, is_same=True, details=None)
+        Reply(0.0, 0.1, is_on_time=index < num_on_time, is_same=True, details=DETAILS)
         for index in range(10)
     ]
     return SiteRun(system, situation, seed, 1.0, Played(replies, 0, 0, 0.0))
@@ -91,6 +102,36 @@ def test_only_a_row_that_is_behind_beyond_its_scatter_misses_the_target(
     printed = capsys.readouterr().out
     assert "MISSED: no row is clearly more than 2 points behind (over)" in printed
     assert "met: the mean is ahead (+3.3)" in printed
+
+
+def test_the_tables_pair_the_seeds_and_can_replace_the_published_ones(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.chdir(tmp_path)
+    counts = {
+        "drlctl": (4, 5, 9),
+        "haproxy-tuned": (6, 7, 8, 0),  # drlctl has not played the last seed
+        "drlctl-degrade": (10, 10, 10),
+        "haproxy-overflow": (8, 8, 8),
+    }
+    runs = [
+        make_run(system, row, count, seed)
+        for system in counts
+        for row in TEN_ROWS
+        for seed, count in enumerate(counts[system])
+    ]
+    runs[0].predicted, runs[0].commit = 65.0, "0123456789"
+    write_tables(Recorder(), runs)
+
+    tables = {path.stem: read_table(path) for path in tmp_path.rglob("*.json")}
+    exact = tables["load-balancer"]
+    assert exact.rows[0] == ["quiet", 3, 60, 70, Margin(-10, pytest.approx(43.0, abs=0.1))]
+    assert exact.rows[-1] == ["mean", None, 60, 70, -10]
+    assert tables["drlctl-degrade"].rows[-1][1:5] == [100, 80, 100, 80]
+    assert tables["predictions"].rows == [["quiet", 60, 65]]
+    assert "reuses runs of other commits: 01234567" in exact.provenance.note
+    for name in ("load-balancer", "drlctl-degrade", "predictions"):
+        assert tables[name].columns == read_table(PUBLISHED / f"{name}.json").columns
 
 
 def test_a_restart_ends_with_the_first_response_of_the_server() -> None:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import json
 import math
 import subprocess
 import sys
@@ -11,6 +10,7 @@ from statistics import fmean
 
 import pytest
 
+from benchmarks.serving.sites.__main__ import SiteScore
 from benchmarks.serving.sites.generator import (
     BATCHING_GPU,
     NAMED_SITES,
@@ -22,6 +22,7 @@ from benchmarks.serving.sites.nodes import SiteNodes, play_drlctl
 from benchmarks.serving.sites.physics import SitePhysics
 from benchmarks.serving.sites.rival import RivalSettings, play_rival, tune_rival
 from benchmarks.serving.sites.spec import Disturbance, Hardware, ModelSpec, SiteSpec
+from benchmarks.tables import read_table
 from drlctl.runtime.messages import ANSWERED
 
 pytestmark = pytest.mark.slow
@@ -59,12 +60,14 @@ def test_generated_sites_repeat_and_differ() -> None:
 
 @pytest.mark.long
 def test_drlctl_is_close_to_the_rival_on_the_named_sites(tmp_path: Path) -> None:
-    path = tmp_path / "sites.json"
-    command = [sys.executable, "-m", "benchmarks.serving.sites", *NAMED_SITES, "--json", str(path)]
-    subprocess.run(command, cwd=Path(__file__).parents[2], check=True)
-    for score in json.loads(path.read_text())["sites"]:
-        assert min(score["hard"], score["soft"]) >= score["rival"] - 5, score
-        assert score["soft"] >= score["hard"] - 3, score
+    command = [sys.executable, "-m", "benchmarks.serving.sites", *NAMED_SITES]
+    subprocess.run(command, cwd=tmp_path, check=True)
+    (path,) = tmp_path.rglob("sites-each.json")
+    scores = [SiteScore(*row) for row in read_table(path).rows]
+    assert len(scores) == len(NAMED_SITES)
+    for score in scores:
+        assert min(score.hard, score.soft) >= score.rival - 5, score
+        assert score.soft >= score.hard - 3, score
 
 
 @pytest.mark.parametrize("is_hard", [True, False])

@@ -219,6 +219,10 @@ def test_pretrained(run: Run) -> None:
     )
 
 
+def test_published(run: Run) -> None:
+    assert "| `neurosurgeon` |" in run("published tiny.toml --episodes 2")
+
+
 def test_learning(run: Run) -> None:
     assert "| tiny.toml |" in run("learning tiny.toml --seeds 1 --episodes 4")
     assert Path("runs/learning/curves.png").exists()

@@ -39,14 +39,7 @@ from benchmarks.serving.busy_site.machines import Machines
 from benchmarks.serving.busy_site.play import play
 from benchmarks.serving.busy_site.plots import plot_goodput
 from benchmarks.serving.busy_site.quotas import time_probe
-from benchmarks.serving.busy_site.results import (
-    SiteRun,
-    print_degradation,
-    print_table,
-    print_targets,
-    print_verdict,
-    read_runs,
-)
+from benchmarks.serving.busy_site.results import SiteRun, print_targets, print_verdict, read_runs
 from benchmarks.serving.busy_site.situations import SERVER_S, SITUATIONS, compute_bound
 from benchmarks.serving.busy_site.systems import (
     FIXED_CUTS,
@@ -56,6 +49,8 @@ from benchmarks.serving.busy_site.systems import (
     RivalSystem,
     System,
 )
+from benchmarks.serving.busy_site.tables import write_tables
+from benchmarks.tables import Recorder
 from drlctl.runtime.artifacts.manifest import load_manifest
 
 TRAINING = ("quiet", "near", "over")
@@ -187,7 +182,9 @@ def list_missing_runs(
             yield row, seed, name, path
 
 
-def run_systems(names: tuple[str, ...], machines: Machines, given: argparse.Namespace) -> None:
+def run_systems(
+    names: tuple[str, ...], machines: Machines, given: argparse.Namespace, commit: str
+) -> None:
     """Play the runs that the folder lacks. The last of the systems is a site."""
     site = DrlctlSystem(names[-1], machines)
     run = partial(play_row, machines=machines, given=given)
@@ -214,6 +211,7 @@ def run_systems(names: tuple[str, ...], machines: Machines, given: argparse.Name
         else:
             with machines.set_aside():
                 done = run(name, RivalSystem(name, machines), row, seed)
+        done.commit = commit
         path.write_bytes(msgspec.json.encode(done))
         print(done.describe(), file=sys.stderr)
 
@@ -221,6 +219,7 @@ def run_systems(names: tuple[str, ...], machines: Machines, given: argparse.Name
 def main() -> None:
     given = read_arguments()
     become_device()
+    recorder = Recorder()
     signal.signal(signal.SIGTERM, lambda *_: sys.exit(1))
     work = given.work.resolve()
     (work / "runs").mkdir(parents=True, exist_ok=True)
@@ -241,22 +240,12 @@ def main() -> None:
     with ExitStack() as stack:
         machines = Machines(stack, work, probes_per_s, stretch)
         for names in GROUPS:
-            run_systems(names, machines, given)
+            run_systems(names, machines, given, recorder.provenance.commit)
 
     runs = [run for run in read_runs(work / "runs") if run.seed in given.seeds]
-    print("Percent of the requests with the untouched model's response in time")
-    print_table(runs, SiteRun.count_correct, with_bound=True)
-    print("\nMedian latency of the responses in time, in ms")
-    print_table(runs, SiteRun.find_median_ms)
-    print("\nCPU time of the devices for each request, including their inference, in ms")
-    print_table(runs, SiteRun.find_device_cpu_ms)
-    print("\nPercent of the urgent requests on time")
-    print_table([run for run in runs if run.situation == "mixed"], SiteRun.count_urgent)
-    print("\nTime from the restart of a killed server to its first response on time, in s")
-    print_table([run for run in runs if run.situation == "faults"], SiteRun.find_restart_s)
+    write_tables(recorder, runs)
     print_verdict(runs)
     print_targets(runs)
-    print_degradation(runs)
     plot_goodput(runs, work / "goodput.png")
 
 

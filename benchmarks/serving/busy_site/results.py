@@ -1,9 +1,9 @@
-"""The runs in a work folder, and their tables."""
+"""The runs in a work folder, and drlctl's targets in them."""
 
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from pathlib import Path
 from statistics import fmean, median
 
@@ -11,8 +11,8 @@ import msgspec
 from scipy import stats
 
 from benchmarks.serving.busy_site.play import Played
-from benchmarks.serving.busy_site.situations import SITUATIONS, TEN_ROWS
-from benchmarks.serving.busy_site.systems import DEGRADING, RIVALS, SINGLE_TUNINGS, SYSTEMS
+from benchmarks.serving.busy_site.situations import SITUATIONS
+from benchmarks.serving.busy_site.systems import RIVALS, SINGLE_TUNINGS
 
 MAX_POINTS_BEHIND = 2.0
 MIN_URGENT_PERCENT = 95.0
@@ -33,6 +33,8 @@ class SiteRun(msgspec.Struct):
 
     The last run has it, if the records suffice.
     """
+    commit: str = ""
+    """A work folder can have runs of several commits."""
 
     def count_correct(self) -> float:
         """Percent of the requests that got the untouched model's response in time."""
@@ -113,27 +115,16 @@ def compute_margin(values: Sequence[float]) -> float:
     )
 
 
-def format_mean(values: Sequence[float]) -> str:
-    """The mean, and from three seeds on its 95 % interval."""
-    if len(values) < 3:
-        return f"{fmean(values):.1f}" if values else ""
-    return f"{fmean(values):.1f} ± {compute_margin(values):.1f}"
-
-
-def print_table(
-    runs: Sequence[SiteRun], measure: Callable[[SiteRun], float], *, with_bound: bool = False
-) -> None:
-    systems = [name for name in SYSTEMS if any(run.system == name for run in runs)]
-    header = ["situation", *systems, *["bound"] * with_bound]
-    print(f"\n| {' | '.join(header)} |\n{'|---' * len(header)}|")
-    for situation in SITUATIONS:
-        if row := [run for run in runs if run.situation == situation]:
-            cells = [
-                format_mean([measure(run) for run in row if run.system == name]) for name in systems
-            ]
-            if with_bound:
-                cells.append(f"{100 * fmean({run.seed: run.bound for run in row}.values()):.1f}")
-            print(f"| {situation} | {' | '.join(cells)} |")
+def pair_runs(
+    runs: Sequence[SiteRun], system: str, rival: str
+) -> dict[str, list[tuple[SiteRun, SiteRun]]]:
+    """Situation -> the runs of a system and of its rival, for each seed that both have played."""
+    of_rival = {(run.situation, run.seed): run for run in runs if run.system == rival}
+    pairs: dict[str, list[tuple[SiteRun, SiteRun]]] = {}
+    for run in runs:
+        if run.system == system and (run.situation, run.seed) in of_rival:
+            pairs.setdefault(run.situation, []).append((run, of_rival[run.situation, run.seed]))
+    return pairs
 
 
 def print_verdict(runs: Sequence[SiteRun]) -> None:
@@ -186,11 +177,7 @@ def print_verdict(runs: Sequence[SiteRun]) -> None:
 
 def print_targets(runs: Sequence[SiteRun]) -> None:
     """Check drlctl against the HAProxy that is tuned for each row, on their common seeds."""
-    tuned = {(run.situation, run.seed): run for run in runs if run.system == "haproxy-tuned"}
-    pairs: dict[str, list[tuple[SiteRun, SiteRun]]] = {}
-    for run in runs:
-        if run.system == "drlctl" and (run.situation, run.seed) in tuned:
-            pairs.setdefault(run.situation, []).append((run, tuned[run.situation, run.seed]))
+    pairs = pair_runs(runs, "drlctl", "haproxy-tuned")
     if not pairs:
         return
 
@@ -201,10 +188,6 @@ def print_targets(runs: Sequence[SiteRun]) -> None:
         row: [own.count_correct() - rival.count_correct() for own, rival in both]
         for row, both in pairs.items()
     }
-    print(
-        "\nPoints ahead of haproxy-tuned:"
-        f" {', '.join(f'{row} {format_mean(points)}' for row, points in leads.items())}."
-    )
     behind = [
         row
         for row, points in leads.items()
@@ -234,44 +217,3 @@ def print_targets(runs: Sequence[SiteRun]) -> None:
             )
             target = f"{name} takes at most {limit:g} times as long"
             report(target, f"{ratio:.2f}", is_met=ratio <= limit)
-
-
-def print_degradation(runs: Sequence[SiteRun]) -> None:
-    """Print the tables of the systems that degrade, their means, and each site's lead.
-
-    The means are over the ten rows, and a lead is over the site's rival.
-    """
-    runs = [run for run in runs if run.system in (*DEGRADING, *DEGRADING.values(), "script-shrink")]
-    measures = {
-        "on time": SiteRun.count_on_time,
-        "exact and on time": SiteRun.count_exact,
-        "correct and on time (goodput)": SiteRun.find_goodput,
-        "correct with the full model and no deadline": SiteRun.find_full_accuracy,
-    }
-    for title, measure in measures.items() if runs else ():
-        print(f"\nPercent of the requests {title}")
-        print_table(runs, measure)
-        for name in SYSTEMS:
-            rows = [
-                [measure(run) for run in runs if (run.system, run.situation) == (name, row)]
-                for row in TEN_ROWS
-            ]
-            if all(rows):
-                print(f"Mean of the ten rows, {name}: {fmean(map(fmean, rows)):.1f}")
-
-    print_goodput_leads(runs)
-
-
-def print_goodput_leads(runs: Sequence[SiteRun]) -> None:
-    """Print how far each site that degrades is ahead of its rival, in each row."""
-    goodputs = {(run.system, run.situation, run.seed): run.find_goodput() for run in runs}
-    for site, rival in DEGRADING.items():
-        leads: dict[str, list[float]] = {}
-        for (name, row, seed), goodput in goodputs.items():
-            if name == site and (rival, row, seed) in goodputs:
-                leads.setdefault(row, []).append(goodput - goodputs[rival, row, seed])
-        if leads:
-            print(
-                f"\nGoodput of {site} ahead of {rival}:"
-                f" {', '.join(f'{row} {format_mean(points)}' for row, points in leads.items())}."
-            )

@@ -35,6 +35,7 @@ from benchmarks.serving.busy_site.situations import (
     Fault,
     Situation,
 )
+from benchmarks.tables import Recorder
 from drlctl.envs.scenario import load_scenario
 from drlctl.envs.simulation.event_driven.clock import Clock
 from drlctl.envs.simulation.event_driven.node import VirtualNode
@@ -416,7 +417,10 @@ def main() -> None:
         manifest.full_reference_s
         + manifest.images.estimate_reference_s((given.work / "small/0.jpg").stat().st_size)
     )
-    print(f"{'SIMULATED, %':14}  on time   urgent  offloaded  failover   exact  agreement")
+    columns = ("situation", "on time", "urgent", "offloaded", "failover", "exact", "agreement")
+    table = Recorder().start_table(
+        "busy-site-simulated", "SIMULATED requests, in percent", dict.fromkeys(columns, ".1f")
+    )
     for row in given.situations:
         situation = SITUATIONS[row]
         if situation.uplink_mbit is None and given.traces is None:
@@ -444,10 +448,7 @@ def main() -> None:
             * sum(estimate_agreement(model.manifest, each) or 0 for each in decisions)
             / len(outcomes)
         )
-        print(
-            f"{row:14}{count_on_time(outcomes):9.1f}{urgent:9.1f}{offloaded:11.1f}{failover:10.1f}{exact:8.1f}{agreement:11.1f}",
-            flush=True,
-        )
+        table.add(row, count_on_time(outcomes), urgent, offloaded, failover, exact, agreement)
 
 
 if __name__ == "__main__":

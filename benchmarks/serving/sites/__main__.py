@@ -1,6 +1,6 @@
 """Generated sites: the share of requests on time with drlctl, and with the best fixed placement.
 
-    python -m benchmarks.serving.sites --first 10000 --count 200 --json sites.json
+    python -m benchmarks.serving.sites --first 10000 --count 200
     python -m benchmarks.serving.sites gpu-1.2x full-uplink 10042
 
 SIMULATED (physics.py), with drlctl's real state machines and no settings. The rival is tuned for
@@ -11,18 +11,16 @@ Sites below 2000 and from 70000 to 160199 have been used. Judge a change on othe
 from __future__ import annotations
 
 import argparse
-import json
 import logging
 from concurrent.futures import ProcessPoolExecutor
-from pathlib import Path
 from statistics import fmean
 from typing import NamedTuple
 
 from benchmarks.serving.sites.generator import NAMED_SITES, RECOVERY_S, draw_site
 from benchmarks.serving.sites.nodes import play_drlctl
 from benchmarks.serving.sites.rival import play_rival, tune_rival
+from benchmarks.tables import Recorder, Share, TableWriter
 from drlctl.runtime.host.limits import count_usable_cores
-from drlctl.runtime.host.software import SOFTWARE_VERSION
 
 TUNING_SEED, TEST_SEED = 0, 1
 TOLERANCE_POINTS = 3.0
@@ -66,14 +64,13 @@ def judge(name: str) -> SiteScore:
     )
 
 
-def print_summary(title: str, points: dict[str, float]) -> None:
+def add_summary(table: TableWriter, comparison: str, points: dict[str, float]) -> None:
     if not points:
         return
-    num_good = sum(each >= -TOLERANCE_POINTS for each in points.values())
+    num_close = sum(each >= -TOLERANCE_POINTS for each in points.values())
     worst = sorted(points, key=points.__getitem__)[:NUM_WORST]
-    print(f"\n{title}: {fmean(points.values()):+.1f} points on average")
-    print(f"  {num_good} of {len(points)} are at most {TOLERANCE_POINTS:g} points behind")
-    print("  worst:", ", ".join(f"{name} ({points[name]:+.1f})" for name in worst))
+    close = Share(num_close, len(points))
+    table.add(comparison, fmean(points.values()), close, points[worst[0]], ", ".join(worst))
 
 
 def main() -> None:
@@ -82,28 +79,39 @@ def main() -> None:
     parser.add_argument("sites", nargs="*", help=f"numbers, or {', '.join(NAMED_SITES)}")
     parser.add_argument("--first", type=int, default=10_000, help="the first site's number")
     parser.add_argument("--count", type=int, default=20)
-    parser.add_argument("--json", type=Path, help="also write the figures to this file")
     given = parser.parse_args()
     names = given.sites or [str(given.first + index) for index in range(given.count)]
     if unknown := [name for name in names if not (name.isdecimal() or name in NAMED_SITES)]:
         parser.error(f"expected a number or one of {', '.join(NAMED_SITES)}, got {unknown[0]}")
 
+    recorder = Recorder()
+    table = recorder.start_table(
+        "sites-each",
+        "SIMULATED requests on time, in percent",
+        dict.fromkeys(SiteScore._fields, ".1f") | {"lead": "+.1f", "recovery": "+.1f"},
+    )
     scores = []
-    print(f"{'SIMULATED, % on time':20}   rival    hard    soft")
     with ProcessPoolExecutor(count_usable_cores()) as pool:
         for score in pool.map(judge, names):
             scores.append(score)
-            print(
-                f"{score.site:20}{score.rival:8.1f}{score.hard:8.1f}{score.soft:8.1f}", flush=True
-            )
+            table.add(*score)
 
+    table = recorder.start_table(
+        "sites",
+        "SIMULATED difference in SLO attainment, in points",
+        {
+            "comparison": "",
+            "mean": "+.1f",
+            f"at most {TOLERANCE_POINTS:g} points behind": "",
+            "worst": "+.1f",
+            "worst sites": "",
+        },
+    )
+    soft_leads = {each.site: each.soft - each.hard for each in scores}
     recoveries = {each.site: each.recovery for each in scores if each.recovery is not None}
-    print_summary("drlctl against the rival", {each.site: each.lead for each in scores})
-    print_summary("soft against hard", {each.site: each.soft - each.hard for each in scores})
-    print_summary(f"{RECOVERY_S:g} s after a disturbance, against none", recoveries)
-    if given.json:
-        results = {"version": SOFTWARE_VERSION, "sites": [each._asdict() for each in scores]}
-        given.json.write_text(json.dumps(results, indent=1))
+    add_summary(table, "drlctl against the rival", {each.site: each.lead for each in scores})
+    add_summary(table, "a soft SLO against hard deadlines", soft_leads)
+    add_summary(table, f"from {RECOVERY_S:g} s after a disturbance, against none", recoveries)
 
 
 if __name__ == "__main__":
