@@ -45,13 +45,14 @@ COLUMNS = {
 
 
 def measure(folder: Path) -> list[Cell]:
-    """The figures of a built model with two early exits."""
+    """The figures of a built model with up to two early exits."""
     manifest = load_manifest(folder)
     info = manifest.variants["fp32"]
     results = load_exit_results(folder, "test", "fp32")
     costs_s = np.array(info.compute_exit_costs_s(manifest.exit_ends))
     places = costs_s / costs_s[-1]
-    first, second, last = 100 * results.correct.mean(axis=1)
+    *early, last = 100 * results.correct.mean(axis=1)
+    missing = [None] * (2 - len(early))
 
     # The build gives thresholds only to trained exits.
     validation = load_exit_results(folder, "validation", "fp32")
@@ -61,7 +62,8 @@ def measure(folder: Path) -> list[Cell]:
     taken = take_exits(results.entropies, thresholds)
     accuracy = 100 * results.correct[taken, np.arange(len(taken))].mean()
     time_saved = 100 * (1 - places[taken].mean())
-    return [len(taken), first, second, last, accuracy, time_saved, *(100 * places[:-1])]
+    early_times = [*(100 * places[:-1]), *missing]
+    return [len(taken), *early, *missing, last, accuracy, time_saved, *early_times]
 
 
 def main() -> None:
