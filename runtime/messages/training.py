@@ -173,7 +173,7 @@ class MaskingCost(msgspec.Struct, frozen=True, kw_only=True):
 class Tally(msgspec.Struct, frozen=True, kw_only=True, array_like=True):
     """How well some weights do on one client's held-back examples."""
 
-    num_correct: Count
+    num_correct: Count = msgspec.field(name="num_right")
     num_examples: Annotated[int, msgspec.Meta(ge=1, lt=1 << 40)]
     loss: NotNegative
     """Mean cross entropy."""
