@@ -133,8 +133,8 @@ class Estimator:
         estimate.uplink_bytes = self.sizes.estimate_bytes(request, plan.decision, cut)
         sending_s = estimate.uplink_bytes / link.rate_bytes_per_s
         wan_delays_s, wan_s = self._estimate_wan_s(attempt, up)
-        edge = self._estimate_server(attempt, up, EDGE) if plan.reference_s[EDGE] else NO_WORK
-        cloud = self._estimate_server(attempt, up, CLOUD) if plan.reference_s[CLOUD] else NO_WORK
+        edge = self.estimate_server(attempt, up, EDGE) if plan.reference_s[EDGE] else NO_WORK
+        cloud = self.estimate_server(attempt, up, CLOUD) if plan.reference_s[CLOUD] else NO_WORK
         estimate.edge_load_s = edge.load_s
         estimate.cloud_load_s = cloud.load_s
 
@@ -212,7 +212,7 @@ class Estimator:
         estimate.least_s = slowdown.estimate_least(at_s) * job_s
         return scheduler.estimate_wait_s(request, at_s) + ahead.device_s + estimate.local_s
 
-    def _estimate_server(self, attempt: Attempt, up: Connection, tier: int) -> ServerWork:
+    def estimate_server(self, attempt: Attempt, up: Connection, tier: int) -> ServerWork:
         """An attempt's compute time on one tier, from the speed that the server reports."""
         server = up.servers.get(TIERS[tier])
         if server is None:

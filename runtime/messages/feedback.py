@@ -150,6 +150,18 @@ class Drift(msgspec.Struct, frozen=True, kw_only=True):
         )
 
 
+class ComparisonTotals(msgspec.Struct, frozen=True, array_like=True):
+    """What a device has counted since its start, to compare drlctl with serving without it."""
+
+    num_device_only: Count = 0
+    """The requests in `slo_totals` that are estimated to be on time on the device alone."""
+    num_server_only: Count = 0
+    """Those that are estimated to be on time on its server alone."""
+    num_responses: Count = 0
+    num_exact: Count = 0
+    """The responses of the full model, without a lossy technique."""
+
+
 class DeviceReport(Tagged, kw_only=True):
     """A device's report to its controller, which replies with a Rollout.
 
@@ -183,6 +195,8 @@ class DeviceReport(Tagged, kw_only=True):
     slo_totals: tuple[Count, Count] | None = None
     """The requests on time and the misses since the device's start, also those in no report."""
     infeasible_slo: InfeasibleSlo | None = None
+    comparison_totals: ComparisonTotals | msgspec.UnsetType = msgspec.UNSET
+    """Unset outside a site, and from version 0.3.0."""
 
     @property
     def origins_by_id(self) -> dict[int, DecisionOrigin]:

@@ -30,6 +30,7 @@ from drlctl.runtime.artifacts.manifest import (
     name_segment,
 )
 from drlctl.runtime.core import events
+from drlctl.runtime.core.device.baselines import decide_baseline
 from drlctl.runtime.core.node_spec import HostedModels
 from drlctl.runtime.core.policy import RequestLimits
 from drlctl.runtime.inference.batch_cost import ON_ACCELERATOR, ON_CPU, measure_batches
@@ -257,10 +258,14 @@ class SimulatedHost(VirtualNode):
 
 
 class SiteNodes:
-    """The nodes of one run, and their clients."""
+    """The nodes of one run, and their clients.
 
-    def __init__(self, physics: SitePhysics) -> None:
+    With `forced_tier`, the clients demand the full model on that tier, and so get no failover.
+    """
+
+    def __init__(self, physics: SitePhysics, forced_tier: int | None = None) -> None:
         self.physics = physics
+        self._forced_tier = forced_tier
         self.scenario = load_site_scenario(degrades=physics.site.degrades)
         self.outcomes: list[Outcome] = []
         self.hosts = {name: SimulatedHost(self, name, "device", "edge") for name in physics.devices}
@@ -283,6 +288,9 @@ class SiteNodes:
         grace_s = 0.0 if site.has_hard_deadlines else self.scenario.workload.timeout_s - site.slo_s
         model = request.model.name
         submit = Submit(request_id=index, model=model, deadline_s=site.slo_s, grace_s=grace_s)
+        if self._forced_tier is not None:
+            decision = decide_baseline(build_manifest(request.model), self._forced_tier)
+            submit = replace(submit, decision=decision)
         image = make_payload(TensorSpec(shape=(site.request_bytes,), dtype="uint8"))
         device.receive("down", b"client", submit, image)
 

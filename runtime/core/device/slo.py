@@ -4,18 +4,23 @@ The ledger has the count for the present SLO. The node's counters have the total
 
     slo_on_time, slo_missed    the requests that met or missed their deadline
     unanswered                 the misses without an Outcome: still waiting, or given up by clients
+
+On a site, each counted request also counts for the baselines without drlctl (baselines.py).
 """
 
 from __future__ import annotations
 
 import math
+from collections import Counter
 
 from drlctl.runtime.core import accounts
 from drlctl.runtime.core.clients import KnownClient
+from drlctl.runtime.core.device.baselines import BaselineEstimator, BaselinesOnTime
 from drlctl.runtime.core.device.ledger import Ledger
 from drlctl.runtime.core.device.request import DeviceRequest
 from drlctl.runtime.core.machine import NodeMachine
-from drlctl.runtime.messages import Outcome, Status
+from drlctl.runtime.messages import ANSWERED, Outcome, Status
+from drlctl.runtime.messages.feedback import ComparisonTotals
 
 SHORTEST_SHARE = 0.9
 """A caller's deadline or timeout down to this share of the SLO stands for the SLO.
@@ -25,6 +30,8 @@ would hide real misses. A much smaller one would blame the device for a caller's
 """
 OUT_OF_TIME = ("late", "deadline", "overload")
 """The statuses that too short a deadline can cause."""
+NEITHER_ON_TIME = BaselinesOnTime(device_only=False, server_only=False)
+"""A request that drlctl refuses on arrival counts as a miss for the baselines too."""
 
 
 class SloCounter:
@@ -35,15 +42,27 @@ class SloCounter:
         """Model version -> the lowest latency of a response that was on time."""
         self._node = node
         self._ledger = ledger
-        self._uncounted: dict[DeviceRequest, float] = {}
-        """Unfinished request -> the SLO at its arrival."""
+        self._baselines = BaselineEstimator(node)
+        self._comparison = Counter[str]()
+        """The fields of `ComparisonTotals`."""
+        self._uncounted: dict[DeviceRequest, tuple[float, BaselinesOnTime]] = {}
+        """Unfinished request -> the SLO at its arrival, and how the baselines would have done."""
         self._overdue: set[DeviceRequest] = set()
         """The unfinished requests that have been counted as misses."""
 
+    @property
+    def comparison(self) -> ComparisonTotals:
+        """The totals that the dashboard shows beside the SLO attainment."""
+        return ComparisonTotals(**self._comparison)
+
     def watch(self, request: DeviceRequest) -> None:
         """Follow a request that the device has accepted."""
-        if not self._is_experiment(request.caller):
-            self._uncounted[request] = self._node.limits.deadline_s
+        if self._is_experiment(request.caller):
+            return
+
+        # Only a site has a dashboard, so simulators need not spend time on the baselines.
+        baselines = self._baselines.judge(request) if self._node.is_on_site else NEITHER_ON_TIME
+        self._uncounted[request] = self._node.limits.deadline_s, baselines
 
     def count_overdue(self, at_s: float) -> None:
         """Count the unfinished requests whose deadline has passed."""
@@ -55,10 +74,14 @@ class SloCounter:
     def count_end(self, request: DeviceRequest, outcome: Outcome) -> None:
         """Count a request that has got its outcome, unless it was counted as overdue."""
         if request in self._uncounted:
-            self._count(outcome.status, request.deadline_s, self._uncounted.pop(request))
+            self._count(outcome.status, request.deadline_s, *self._uncounted.pop(request))
         elif request in self._overdue:
             self._overdue.remove(request)
             self._node.counters["unanswered"] -= 1
+
+        if outcome.status in ANSWERED and not self._is_experiment(request.caller):
+            self._comparison["num_responses"] += 1
+            self._comparison["num_exact"] += 0 if outcome.losses else 1
 
         version = request.hosted.version
         if outcome.status == "ok" and outcome.latency_s < self.fastest_s.get(version, math.inf):
@@ -89,20 +112,29 @@ class SloCounter:
 
     def _count_unanswered(self, request: DeviceRequest) -> None:
         self._node.counters["unanswered"] += 1
-        self._count("late", request.deadline_s, self._uncounted.pop(request))
+        self._count("late", request.deadline_s, *self._uncounted.pop(request))
 
-    def _count(self, status: Status, deadline_s: float, slo_s: float) -> None:
+    def _count(
+        self,
+        status: Status,
+        deadline_s: float,
+        slo_s: float,
+        baselines: BaselinesOnTime = NEITHER_ON_TIME,
+    ) -> None:
         """Count a request in the node's totals, and in the ledger if it tests the present SLO.
 
         Args:
             status: How the request has ended.
             deadline_s: Its own deadline.
             slo_s: The SLO at its arrival.
+            baselines: Whether it would have been on time without drlctl.
         """
         if status == "bad_input":
             return
         is_missed = status != "ok"
         self._node.counters["slo_missed" if is_missed else "slo_on_time"] += 1
+        self._comparison["num_device_only"] += 1 if baselines.device_only else 0
+        self._comparison["num_server_only"] += 1 if baselines.server_only else 0
 
         is_present_slo = slo_s == self._node.limits.deadline_s
         had_too_little_time = status in OUT_OF_TIME and deadline_s < SHORTEST_SHARE * slo_s

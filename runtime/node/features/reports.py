@@ -448,6 +448,7 @@ class DeviceReports(Extension, RequestHook[DeviceRequest]):
             num_in_flight=len(self._device.requests),
             slo_totals=(node.counters["slo_on_time"], node.counters["slo_missed"]),
             infeasible_slo=self._check_slo(at_s),
+            comparison_totals=self._device.slo.comparison if node.is_on_site else msgspec.UNSET,
         )
         for policy in self._policies.held:
             policy.read(report, at_s)

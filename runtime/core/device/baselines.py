@@ -1,0 +1,144 @@
+"""Estimates whether each request would have been on time without drlctl, for the dashboard.
+
+    device only    the device computes the full model for every request
+    server only    every input goes unchanged to the home server, which computes the full model
+
+Neither baseline has failover. Each request passes through virtual queues, whose service times are
+the device's present measurements:
+
+    device only    device
+    server only    uplink --> server --> downlink
+
+A request that would be late takes no capacity, as with load shedding. A plain FIFO queue does worse
+in overload. No decision depends on these estimates.
+`python -m benchmarks.serving.without_drlctl` measures their error.
+"""
+
+from __future__ import annotations
+
+from typing import NamedTuple
+
+from drlctl.runtime.artifacts.manifest import Manifest
+from drlctl.runtime.core.estimator import assume_downlink
+from drlctl.runtime.core.machine import NodeMachine
+from drlctl.runtime.core.node_spec import CLOUD, DEVICE, EDGE
+from drlctl.runtime.core.peers.connection import Connection
+from drlctl.runtime.core.request import Attempt, Request
+from drlctl.runtime.messages import TIERS, Decision
+from drlctl.runtime.messages.telemetry import CapacityReport
+from drlctl.runtime.transport.frames import HEADER_BYTES
+
+COMPUTE_SHARE = 0.5
+"""A machine takes on only as many requests at once as it computes in this share of their deadline.
+
+A request usually waits for the batch before it, which takes as long as its own. At 1, the estimate
+would count on batches that end too late. Near 0, it would leave cores and batches unused.
+"""
+
+
+class BaselinesOnTime(NamedTuple):
+    """Whether a request would have been on time with each baseline."""
+
+    device_only: bool
+    server_only: bool
+
+
+def decide_baseline(manifest: Manifest, tier: int) -> Decision:
+    """The decision for the full model on one tier, with the input as it has arrived."""
+    exit = len(manifest.exit_ends) - 1
+    end = manifest.exit_ends[exit]
+    cuts = {DEVICE: (end, end), EDGE: (0, end), CLOUD: (0, 0)}[tier]
+    return Decision(model=manifest.model, variant=manifest.full_variant, cuts=cuts, exit=exit)
+
+
+def compute_load_s(alone_s: float, capacity: CapacityReport, deadline_s: float) -> float:
+    """What a request that takes `alone_s` on the idle machine adds to the backlog of the busy one.
+
+    Its time grows linearly with the number of requests that the machine computes at once.
+    """
+    busy_s = alone_s * capacity.busy_factor
+    allowed_s = max(alone_s, COMPUTE_SHARE * deadline_s)
+    if busy_s <= allowed_s:
+        return busy_s / capacity.num_slots
+
+    used_share = (allowed_s - alone_s) / (busy_s - alone_s)
+    return allowed_s / (1 + used_share * (capacity.num_slots - 1))
+
+
+def estimate_fleet_factor(up: Connection) -> float:
+    """The load of all devices on a server, relative to this device's.
+
+    A device is assumed to keep its present share of the server's requests, but to get at least an
+    equal share, because the server's queue is fair.
+    """
+    others_share = up.others_shares[0] if up.others_shares else 0.0
+    return 1 / max(1 - others_share, 1 / (1 + up.num_others))
+
+
+class BaselineEstimator:
+    """The virtual queues of one device. Each is the time at which it will be free."""
+
+    def __init__(self, node: NodeMachine) -> None:
+        self._node = node
+        self._device_free_at_s = 0.0
+        self._uplink_free_at_s = 0.0
+        self._server_free_at_s = 0.0
+        self._downlink_free_at_s = 0.0
+
+    def judge(self, request: Request) -> BaselinesOnTime:
+        """Pass a request that has just arrived through the queues of both baselines."""
+        return BaselinesOnTime(self._run_on_device(request), self._run_on_server(request))
+
+    def _run_on_device(self, request: Request) -> bool:
+        if self._node.is_sick:
+            return False
+
+        at_s = request.arrived_at_s
+        hosted = request.hosted
+        scheduler = self._node.scheduler
+        plan = hosted.plan(decide_baseline(hosted.manifest, DEVICE))
+        compute_s = scheduler.estimate_s(request, plan, at_s)
+        starts_at_s = max(at_s, self._device_free_at_s)
+        if starts_at_s + compute_s > request.due_at_s:
+            return False
+
+        capacity = scheduler.capacities.find(hosted).report(pressure=0.0, at_s=at_s)
+        load_s = compute_load_s(compute_s, capacity, request.deadline_s)
+        self._device_free_at_s = starts_at_s + load_s
+        return True
+
+    def _run_on_server(self, request: Request) -> bool:
+        up = self._node.peers.up
+        if up is None or not up.takes_work:
+            return False
+        tier = CLOUD if up.leads_to_cloud else EDGE
+        server = up.servers.get(TIERS[tier])
+        if server is None or server.is_sick:
+            return False
+
+        # What the request needs of each queue.
+        at_s = request.arrived_at_s
+        hosted = request.hosted
+        estimator = self._node.pipeline.estimator
+        plan = hosted.plan(decide_baseline(hosted.manifest, tier))
+        response_bytes = estimator.sizes.estimate_response_bytes(request)
+        link = assume_downlink(up.view_link(at_s), response_bytes)
+        upload_s = (request.input_bytes + HEADER_BYTES) / link.rate_bytes_per_s
+        compute_s = estimator.estimate_server(Attempt(request, plan), up, tier).expected_s
+        download_s = link.expect_response_s(response_bytes)
+
+        # An overdue acknowledgement shows an outage before the server counts as lost.
+        uploads_at_s = max(at_s + link.overdue_s, self._uplink_free_at_s)
+        computes_at_s = max(uploads_at_s + upload_s + 2 * link.delay_s, self._server_free_at_s)
+        downloads_at_s = max(computes_at_s + compute_s, self._downlink_free_at_s)
+        if downloads_at_s + download_s > request.due_at_s:
+            return False
+
+        # The other devices would send all their requests too. Only congestion shows a shared link.
+        fleet_factor = estimate_fleet_factor(up)
+        link_factor = fleet_factor if up.is_congested else 1.0
+        load_s = compute_load_s(compute_s, server.get_capacity(hosted.version), request.deadline_s)
+        self._uplink_free_at_s = uploads_at_s + link_factor * upload_s
+        self._server_free_at_s = computes_at_s + fleet_factor * load_s
+        self._downlink_free_at_s = downloads_at_s + link_factor * download_s
+        return True
