@@ -1,10 +1,10 @@
 """The error of the dashboard's estimates of "device only" and "server only".
 
-    python -m benchmarks.serving.without_drlctl --first 300000 --count 150
+    python -m benchmarks.serving.without_drlctl --first 400000 --count 150
 
 SIMULATED, on generated sites (sites/). Each is played three times with the same arrivals: with
 drlctl, which makes the estimates, and with each baseline as the forced decision of every request.
-A site takes about 1.5 CPU-seconds. The estimator was designed on the sites from 200000 to 200099.
+A site takes about 1.5 CPU-seconds. The estimator was tuned on sites from 200000 to 300149.
 """
 
 from __future__ import annotations
@@ -102,7 +102,7 @@ def print_errors(title: str, errors_points: list[float]) -> None:
 def main() -> None:
     formatter = argparse.RawDescriptionHelpFormatter
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=formatter)
-    parser.add_argument("--first", type=int, default=300_000, help="the first site's number")
+    parser.add_argument("--first", type=int, default=400_000, help="the first site's number")
     parser.add_argument("--count", type=int, default=20)
     given = parser.parse_args()
 

@@ -14,10 +14,19 @@ import numpy as np
 
 from drlctl.controller.candidate import LoadedRelease
 from drlctl.controller.decision_text import DecisionText, describe_reported
+from drlctl.controller.figures import (
+    Counts,
+    build_histogram,
+    count_ended,
+    find_percentiles_s,
+    read_totals,
+    subtract_counts,
+    sum_counts,
+)
 from drlctl.controller.roster import ReportingDevice
 from drlctl.envs.cost.speeds import TierSpeed
 from drlctl.policy.model_policy import ModelPolicy
-from drlctl.runtime.messages import ANSWERED, DecisionOrigin, DeviceReport, Drift, Ended, Tier
+from drlctl.runtime.messages import DecisionOrigin, DeviceReport, Drift, Ended, Tier
 
 RECENT_S = 10.0
 STEP_S, SPAN_S = 2, 600
@@ -25,6 +34,8 @@ STEP_S, SPAN_S = 2, 600
 MAX_REQUESTS = 2000
 MAX_MISSED = 50
 MAX_REPORTS = 10_000
+MAX_TOTALS = 10_000
+"""Most devices whose last totals are kept: five times as many as may report at once."""
 MAX_EVENTS = 50
 MAX_ACTIONS = 6
 
@@ -55,13 +66,6 @@ class Request(NamedTuple):
     """None if there was no observation, or if the controller does not have the device's policy."""
 
 
-class Attainment(NamedTuple):
-    """Numbers of requests that have met and missed their SLO."""
-
-    num_on_time: int
-    num_missed: int
-
-
 class Point(msgspec.Struct, frozen=True, kw_only=True):
     """A point of the timeline: the site's state, and the requests reported shortly before."""
 
@@ -79,14 +83,24 @@ class Point(msgspec.Struct, frozen=True, kw_only=True):
     actions: list[tuple[DecisionText, int]]
     """The most frequent decisions, each with its count."""
     num_requests: int
-    num_on_time: int
-    num_missed: int
-    """Unlike `num_requests`, these two include overdue requests, and those in no report."""
+    """The requests that reports have listed, which may be a sample."""
+    counts: Counts
     num_labelled: int
     """Responses to requests that came with a label."""
     num_wrong: int
     latencies_s: list[float]
-    """p50 and p99 of the responses; empty if there are none."""
+    """p50 and p99, as from `find_percentiles_s`. JSON has null for infinity."""
+
+
+class RangeFigures(msgspec.Struct, frozen=True, kw_only=True):
+    """The figures of the last points that have the present SLO and policies."""
+
+    since_s: float
+    """They cover the points after this time."""
+    is_cut_short: bool
+    """Whether the range has earlier points, with another SLO or policy."""
+    counts: Counts
+    latencies_s: list[float]
 
 
 class Event(msgspec.Struct, frozen=True):
@@ -160,9 +174,20 @@ class History:
         self.missed = FairLog[Request](MAX_MISSED)
         """Misses are rare, and are kept longer."""
         self.events = FairLog[Event](MAX_EVENTS)
-        self.points: deque[Point] = deque(maxlen=SPAN_S // STEP_S)
-        self._attainments: deque[tuple[float, Attainment]] = deque(maxlen=MAX_REPORTS)
+        self._steps: deque[tuple[Point, np.ndarray]] = deque(maxlen=SPAN_S // STEP_S)
+        """The points of the timeline, each with its latency histogram."""
+        self._counts: deque[tuple[float, Counts]] = deque(maxlen=MAX_REPORTS)
         """The time of each recent report, and what it has added."""
+        self._totals: dict[str, tuple[str, Counts | None]] = {}
+        """Device id -> the process and the totals of its last report, the oldest first.
+
+        They outlast a silent device, so that the requests of an outage count when it is back.
+        """
+
+    @property
+    def points(self) -> list[Point]:
+        """The timeline."""
+        return [point for point, _ in self._steps.copy()]
 
     def add(
         self,
@@ -179,26 +204,41 @@ class History:
         if ended.status != "ok":
             self.missed.add(device, request)
 
-    def count_attainment(self, report: DeviceReport, before: DeviceReport | None) -> None:
-        """Add the requests that a device has counted since its report `before`."""
-        earlier_totals = None
-        if before is not None and before.condition.instance == report.condition.instance:
-            earlier_totals = before.slo_totals
+    def count(self, device_id: str, report: DeviceReport) -> None:
+        """Add the requests that a device has counted since its last report."""
+        totals = read_totals(report)
+        instance, earlier = self._totals.pop(device_id, ("", None))
+        self._totals[device_id] = report.condition.instance, totals
+        if len(self._totals) > MAX_TOTALS:
+            del self._totals[next(iter(self._totals))]
 
-        if report.slo_totals and earlier_totals:
-            pairs = zip(report.slo_totals, earlier_totals, strict=True)
-            added = Attainment(*(max(0, now - earlier) for now, earlier in pairs))
+        if totals is not None and earlier is not None and instance == report.condition.instance:
+            added = subtract_counts(totals, earlier)
         else:  # the first report of a process, or a version without totals
-            num_on_time = sum(each.status == "ok" for each in report.ended)
-            added = Attainment(num_on_time, len(report.ended) - num_on_time)
-        self._attainments.append((self.clock(), added))
+            added = count_ended(report.ended)
+        self._counts.append((self.clock(), added))
 
-    def sum_attainment(self, since_s: float) -> Attainment:
+    def sum_counts(self, since_s: float) -> Counts:
         """The counts of all devices that were reported after this time."""
-        added = [each for at_s, each in self._attainments.copy() if at_s > since_s]
-        return Attainment(
-            num_on_time=sum(each.num_on_time for each in added),
-            num_missed=sum(each.num_missed for each in added),
+        return sum_counts(each for at_s, each in self._counts.copy() if at_s > since_s)
+
+    def summarise(self, range_s: float) -> RangeFigures:
+        """The figures of the last `range_s`. A new SLO or policy starts a new count."""
+        since_s = self.clock() - range_s
+        steps = [(point, each) for point, each in self._steps.copy() if point.at_s > since_s]
+        settings = [(point.slo_s, point.policies) for point, _ in steps]
+        outdated = [index for index, each in enumerate(settings) if each != settings[-1]]
+        if outdated:
+            # The point of the change has requests from before it.
+            since_s = steps[outdated[-1] + 1][0].at_s
+            steps = steps[outdated[-1] + 2 :]
+
+        histogram = sum((each for _, each in steps), start=build_histogram((), num_requests=0))
+        return RangeFigures(
+            since_s=since_s,
+            is_cut_short=bool(outdated),
+            counts=sum_counts(point.counts for point, _ in steps),
+            latencies_s=find_percentiles_s(histogram),
         )
 
     def note(self, text: str, device: str = "") -> None:
@@ -224,11 +264,13 @@ class History:
     def extend_timeline(self, devices: Collection[ReportingDevice], loaded: LoadedRelease) -> None:
         """Add a point, if one is due and any device reports."""
         now_s = self.clock()
-        last_s = self.points[-1].at_s if self.points else 0
+        last_s = self._steps[-1][0].at_s if self._steps else 0
         if devices and now_s // STEP_S != last_s // STEP_S:
             requests = [request for request in self.latest if request.at_s > last_s]
-            attainment = self.sum_attainment(last_s)
-            self.points.append(compute_point(now_s, requests, attainment, devices, loaded))
+            counts = self.sum_counts(last_s)
+            point = compute_point(now_s, requests, counts, devices, loaded)
+            histogram = build_histogram([each.ended for each in requests], counts.num_requests)
+            self._steps.append((point, histogram))
 
     def find(self, number: str) -> Request | None:
         """The request with this decimal number, if it is still kept."""
@@ -239,14 +281,13 @@ class History:
 def compute_point(
     at_s: float,
     requests: list[Request],
-    attainment: Attainment,
+    counts: Counts,
     devices: Collection[ReportingDevice],
     loaded: LoadedRelease,
 ) -> Point:
     """Summarise some requests, and the last report of each device."""
     reports = [device.report for device in devices]
     ended = [request.ended for request in requests]
-    latencies_s = [each.latency_s for each in ended if each.status in ANSWERED]
     uplinks = [
         report.links[0].rate_bytes_per_s if report.links and report.nodes[1:] else 0
         for report in reports
@@ -262,9 +303,8 @@ def compute_point(
             (describe_reported(decision, loaded.policies), number) for decision, number in decisions
         ],
         num_requests=len(ended),
-        num_on_time=attainment.num_on_time,
-        num_missed=attainment.num_missed,
+        counts=counts,
         num_labelled=sum(each.correct is not None for each in ended),
         num_wrong=sum(each.correct is False for each in ended),
-        latencies_s=latencies_s and np.quantile(latencies_s, (0.5, 0.99)).tolist(),
+        latencies_s=find_percentiles_s(build_histogram(ended, len(ended))),
     )

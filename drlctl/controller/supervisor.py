@@ -309,8 +309,7 @@ class Supervisor:
             self.limited_at_s["devices"] = at_s
             return
 
-        known = self.devices.get(sender.device_id)
-        self.history.count_attainment(report, known.report if known else None)
+        self.history.count(sender.device_id, report)
         device = self.devices[sender.device_id] = ReportingDevice(
             sender.bound_name or report.name, sender, report, at_s
         )

@@ -63,14 +63,14 @@ function showState(kind, text, notices) {
   document.title = `${text} · drlctl`;
 }
 
-function drawState({ devices, problems, goals, rollout }) {
+function drawState({ devices, problems, rollout, headline }) {
   const label = ({ kind, text }) => ({ goal: text.split(" on ")[0], drift: "Drift" })[kind] ?? "Unhealthy";
   const level = (problem) => (/^Drift|at risk$/.test(label(problem)) ? "warn" : "bad");
   const notices = [
     ...problems.map((each) => (each.kind === "goal" ? notice(level(each), "", sentence(each.text)) : notice(level(each), sentence(each.kind), `${each.text}.`))),
     rollout.candidate && notice("", "Rollout.", sentence(rollout.news)),
-    ...goals.map((text) => notice("", "", sentence(text))),
   ];
+  fill("#headline", headline);
   const worst = problems.find((each) => level(each) === "bad") ?? problems[0];
   if (worst) showState(level(worst), label(worst), notices);
   else if (!devices.length) showState("warn", "No device", notices);
@@ -81,6 +81,54 @@ function drawOffline() {
   document.body.classList.add("offline");
   const since = snapshot ? ` This is its state at ${clock(snapshot.recent.at_s)}.` : "";
   showState("bad", "No connection", notice("bad", "The controller is not responding.", `Reconnecting.${since}`));
+}
+
+// ---------------------------------------------------------------- tiles
+
+// The policies that stand for serving without drlctl.
+const BASELINES = ["device-only", "edge-only", "cloud-only"];
+const counted = ({ num_on_time, num_missed }) => num_on_time + num_missed;
+const shareOf = (part, whole) => (whole ? Math.min(part / whole, 1) : null);
+const amount = (value) => value.toLocaleString("en-US");
+const chosenRange = () => snapshot.ranges[find("#span").value];
+// JSON has null for the infinite latency of a request without a response.
+const latencyText = (seconds) => (seconds === null ? "no response" : time(seconds));
+
+function nameMeasured({ policies }) {
+  const [name] = Object.values(policies);
+  return BASELINES.includes(name) ? name : "drlctl";
+}
+
+function shareTile(id, share, text, format = percent) {
+  fill(`#${id} .figure`, share === null ? "no data" : format(share), meter(share ?? 0), small(text));
+}
+
+function drawP99({ counts, latencies_s: [p50, p99] }, sloS) {
+  // Overdue requests are misses, but have no latency yet.
+  const isMissed = counts.num_missed > counted(counts) / 100;
+  const isKnown = p99 !== undefined && p99 !== null && (p99 > sloS || !isMissed);
+  const value = isKnown ? time(p99) : isMissed || p99 === null ? "> SLO" : "no data";
+  const median = p50 === undefined ? "" : `; p50 ${latencyText(p50)}`;
+  fill("#p99 .figure", value, meter(isKnown ? p99 / sloS : Number(value !== "no data")), small(`SLO ${time(sloS)}${median}`));
+  find("#p99").classList.toggle("warn", value === "> SLO" || p99 > sloS);
+}
+
+function drawTiles({ recent, num_devices }) {
+  const range = chosenRange();
+  const { counts } = range;
+  // An estimate gets no decimals.
+  const roughly = (share) => `${Math.round(share * 100)}%`;
+  shareTile("device-only", shareOf(counts.num_device_only, counts.num_estimated), "device only", roughly);
+  shareTile("server-only", shareOf(counts.num_server_only, counts.num_estimated), num_devices > 1 ? "server only; rough for several devices" : "server only", roughly);
+  fill("#on-time h2", `On time with ${nameMeasured(recent)}`);
+  shareTile("on-time", shareOf(counts.num_on_time, counted(counts)), `of ${amount(counted(counts))} requests, measured`);
+  drawP99(range, recent.slo_s);
+  shareTile("exact", shareOf(counts.num_exact, counts.num_responses), `of ${amount(counts.num_responses)} responses`);
+
+  const period = range.is_cut_short ? `Since the SLO or the policy changed at ${clock(range.since_s)}.` : `Over the ${find("#span").selectedOptions[0].text}.`;
+  const isPartial = counts.num_estimated < counted(counts);
+  fill("#covered", `${period} Without drlctl, one machine runs the full model for every request, with no failover.`,
+    isPartial && ` The estimates cover ${amount(counts.num_estimated)} of the requests.`);
 }
 
 // ---------------------------------------------------------------- topology
@@ -194,14 +242,14 @@ const logarithmic = (unit) => (values) => {
   return { ticks, height: (value) => (Math.log10(value / unit) - low) / (number * step) };
 };
 
-// `lines`: functions from a point to its value, or to null. `decorate` makes further shapes from the plot's coordinates.
+// `lines`: functions from a point to its value, or to null. Infinity is drawn at the top. `decorate` makes further shapes from the plot's coordinates.
 function chart(id, lines, format, scale, { points, place, gap, span, end, labels, left, roof = 8 }, decorate = () => []) {
   const box = find(`#${id} svg`).getBoundingClientRect();
   if (box.width <= left) return;
-  const { ticks, height } = scale(lines.flatMap((line) => points.map(line)).filter((value) => value !== null));
+  const { ticks, height } = scale(lines.flatMap((line) => points.map(line)).filter(Number.isFinite));
   const floor = box.height - (labels ? 20 : 8);
   const x = (at) => Math.max(left, box.width - ((end - at) / span) * (box.width - left));
-  const y = (value) => floor - height(value) * (floor - roof);
+  const y = (value) => floor - Math.min(height(value), 1) * (floor - roof);
   const path = (line) => points.filter((point) => line(point) !== null).map((point, index, known) =>
     `${index && place(point) - place(known[index - 1]) <= gap ? "L" : "M"}${x(place(point))} ${y(line(point))}h0`).join("");
   fill(`#${id} svg`,
@@ -261,20 +309,35 @@ function drawActions(axis, { deciders, recent }) {
   }
   const frequent = [...counts.values()].sort((one, other) => other.number - one.number).slice(0, SHOWN_ACTIONS);
   fill("#legend", frequent.map(({ action }) => swatch(colourOf(action), nameOf(action))));
-  fill("#actions .figure", deciders.slice(0, 2).map(([name, number]) => small(`${percent(number / recent.num_requests)} by ${name}`)));
+  fill("#actions .figure", deciders.slice(0, 2).map(([name, number]) => small(`${percent(number / recent.num_requests)} now by ${name}`)));
   chart("actions", [], percent, linear(1), { ...axis, roof: 16 }, (plot) => [...stackActions(axis.points, plot), ...markPolicies(axis.points, plot)]);
 }
 
 // A point has few labelled requests, so each includes those of the seconds before it.
-function drawAccuracy(axis, { recent }) {
+function drawAccuracy(axis, { recent }, { since_s }) {
   const accuracy = (some) => {
     const sum = (name) => some.reduce((total, point) => total + point[name], 0);
     return 1 - sum("num_wrong") / sum("num_labelled");
   };
   const lately = (last) => accuracy(axis.points.filter(({ at_s }) => at_s <= last.at_s && at_s > last.at_s - RECENT_S));
   find("#correct").hidden = ![recent, ...axis.points].some((point) => point.num_labelled);
-  figure("correct", recent.num_labelled && percent(accuracy([recent])), `of ${recent.num_labelled} labelled requests`);
+  const inRange = axis.points.filter(({ at_s }) => at_s > since_s);
+  const numLabelled = inRange.reduce((total, point) => total + point.num_labelled, 0);
+  figure("correct", numLabelled && percent(accuracy(inRange)), `of ${amount(numLabelled)} labelled requests`);
   chart("correct", [(point) => (point.num_labelled ? lately(point) : null)], percent, linear(1), axis);
+}
+
+// A point has few requests, so each includes those of the seconds before it.
+function drawAttainment(axis, { recent }) {
+  const line = (part, whole) => (last) => {
+    const lately = axis.points.filter(({ at_s }) => at_s <= last.at_s && at_s > last.at_s - GAP_S);
+    const sum = (count) => lately.reduce((total, point) => total + count(point.counts), 0);
+    return whole(last.counts) ? shareOf(sum((counts) => counts[part]), sum(whole)) : null;
+  };
+  const estimated = (counts) => counts.num_estimated;
+  fill("#attainment .figure", html("span", "legend soft",
+    swatch("var(--accent)", nameMeasured(recent)), swatch("var(--split)", "server only (estimated)"), swatch("var(--device)", "device only (estimated)")));
+  chart("attainment", [line("num_device_only", estimated), line("num_server_only", estimated), line("num_on_time", counted)], percent, linear(1), axis);
 }
 
 function drawTimeline({ points: all, recent, devices }) {
@@ -284,32 +347,25 @@ function drawTimeline({ points: all, recent, devices }) {
   find("#sampled").hidden = !devices.some((device) => device.is_idle);
 
   const lately = [recent, ...points.filter(({ at_s }) => at_s > recent.at_s - RECENT_S)];
-  figure("load", short(lately.reduce((sum, point) => sum + point.rate_per_s, 0) / lately.length), "requests/s");
+  figure("load", short(lately.reduce((sum, point) => sum + point.rate_per_s, 0) / lately.length), "requests/s now");
   chart("load", [(point) => point.rate_per_s], short, linear(2), axis);
 
   const bandwidth = (point) => (point.uplink_bytes_per_s >= 1 ? point.uplink_bytes_per_s : null);
   const shadeOutages = ({ x, roof, floor }) => points.map((point, index) =>
     !bandwidth(point) && index && block("var(--bad-tint)", "link down", x(points[index - 1].at_s), x(point.at_s), roof, floor));
-  figure("bandwidth", bandwidth(recent) ? rate(bandwidth(recent)) : devices.length && "down", devices.length > 1 ? "median estimate; red: outage" : "estimated; red: outage");
+  figure("bandwidth", bandwidth(recent) ? rate(bandwidth(recent)) : devices.length && "down", devices.length > 1 ? "median now; red: outage" : "estimated now; red: outage");
   chart("bandwidth", [bandwidth], rate, logarithmic(125), axis, shadeOutages);
 
   drawActions(axis, snapshot);
 
-  const [p50, p99] = [0, 1].map((index) => (point) => (point.latencies_s.length ? Math.max(point.latencies_s[index], 1e-4) : null));
+  const [p50, p99] = [0, 1].map((index) => (point) => (point.latencies_s.length ? point.latencies_s[index] ?? Infinity : null));
   const labelSlo = ({ x, y }) => points.slice(-1).map(({ slo_s }) => svg("text", { x: x(recent.at_s), y: y(slo_s) - 4, "text-anchor": "end" }, `SLO ${time(slo_s)}`));
-  figure("latency", p50(recent) && `p50 ${time(p50(recent))}`, p99(recent) ? `p99 ${time(p99(recent))} (pale)` : "no responses reported");
-  chart("latency", [p50, p99, (point) => point.slo_s], time, logarithmic(1), { ...axis, roof: 14 }, labelSlo);
+  const [median] = chosenRange().latencies_s;
+  figure("latency", median !== undefined && `p50 ${latencyText(median)}`, median !== undefined && "pale: p99; at the top: no response");
+  chart("latency", [p50, p99, (point) => point.slo_s], time, logarithmic(1), { ...axis, roof: 14, labels: [`${span / 60} min ago`, "now"] }, labelSlo);
 
-  drawAccuracy(axis, snapshot);
-
-  const counted = (point) => point.num_on_time + point.num_missed;
-  const onTime = (point) => (counted(point) ? point.num_on_time / counted(point) : null);
-  const misses = `${recent.num_missed} of ${counted(recent)} late or failed`;
-  if (counted(recent)) figure("attainment", percent(onTime(recent)), misses);
-  else figure("attainment", null, "no data");
-  const numInFlight = devices.reduce((sum, device) => sum + device.num_in_flight, 0);
-  find("#attainment .figure").append(small(`${numInFlight} in flight`));
-  chart("attainment", [onTime], percent, linear(1), { ...axis, labels: [`${span / 60} min ago`, "now"] });
+  drawAccuracy(axis, snapshot, chosenRange());
+  drawAttainment(axis, snapshot);
 }
 
 function drawTraining({ training }) {
@@ -355,7 +411,7 @@ function drawRequests() {
   fill("#requests", rows.length ? rows : small(hint));
 }
 
-function drawRelease({ rollout: { present: inUse, label, news, nodes, num_nodes, num_more_behind } }) {
+function drawRelease({ goals, rollout: { present: inUse, label, news, nodes, num_nodes, num_more_behind } }) {
   const rows = nodes.map(({ name, tier, release: { present: own, held = [] } }) => {
     const others = held.filter((number) => number !== own);
     const runs = html("span", own === inUse ? "" : "bad", own ? `runs release ${own}` : "has no release yet");
@@ -363,7 +419,7 @@ function drawRelease({ rollout: { present: inUse, label, news, nodes, num_nodes,
   });
   fill("#release",
     html("p", "", html("b", "", `Release ${inUse} is in use `), small(label)), news && html("p", "", sentence(news)),
-    rows, num_nodes > nodes.length && small(`And ${num_nodes - nodes.length} more nodes, of which ${num_more_behind} are behind.`));
+    goals.map((text) => html("p", "soft", sentence(text))), rows, num_nodes > nodes.length && small(`And ${num_nodes - nodes.length} more nodes, of which ${num_more_behind} are behind.`));
 }
 
 function drawEvents({ events }) {
@@ -432,7 +488,7 @@ function draw() {
   fill("#subject", Object.entries(snapshot.recent.policies).map(([model, policy]) => `Model ${model}, policy ${policy}`).join(" · "));
   const trained = Object.entries(snapshot.trained_for).filter(([, parts]) => parts.length);
   fill("#trained", trained.map(([model, parts]) => `The policy of ${model} was trained for ${parts.join(" · ")}.`).join(" "));
-  for (const drawPart of [drawState, drawRoutes, drawTopology, drawTimeline, drawTraining, drawRelease, drawEvents]) drawPart(snapshot);
+  for (const drawPart of [drawState, drawTiles, drawRoutes, drawTopology, drawTimeline, drawTraining, drawRelease, drawEvents]) drawPart(snapshot);
   // The list stands still while somebody chooses from it.
   const isPointedAt = matchMedia("(hover: hover)").matches && find("#requests button:hover");
   if (!isPointedAt && !find("#requests :focus-visible")) drawRequests();
@@ -450,6 +506,6 @@ stream.onmessage = ({ data }) => {
   dispatchEvent(new CustomEvent("snapshot", { detail: snapshot }));
 };
 find("#device").onchange = () => drawTopology(snapshot);
-find("#span").onchange = () => snapshot && drawTimeline(snapshot);
+find("#span").onchange = () => snapshot && [drawTiles, drawTimeline].forEach((drawPart) => drawPart(snapshot));
 find("#filter").onchange = () => snapshot && drawRequests();
 addEventListener("resize", () => snapshot && [drawTimeline, drawTraining].forEach((drawPart) => drawPart(snapshot)));

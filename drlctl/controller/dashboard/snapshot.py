@@ -12,9 +12,18 @@ from collections.abc import Mapping, Sequence
 import msgspec
 from msgspec.structs import replace
 
+from drlctl.controller.dashboard.headline import write_headline
 from drlctl.controller.dashboard.training import JobCurves
 from drlctl.controller.decision_text import DecisionText, describe_reported
-from drlctl.controller.history import RECENT_S, Event, Point, Request, compute_point
+from drlctl.controller.history import (
+    RECENT_S,
+    SPAN_S,
+    Event,
+    Point,
+    RangeFigures,
+    Request,
+    compute_point,
+)
 from drlctl.controller.roster import ReportingDevice
 from drlctl.controller.summary import map_routes
 from drlctl.controller.supervisor import Supervisor
@@ -26,6 +35,8 @@ from drlctl.runtime.messages.route_map import RouteMap
 
 SHOWN_REQUESTS = 10
 SHOWN_DEVICES = 20
+RANGES_S = (120, SPAN_S)
+"""The time ranges that index.html offers."""
 
 
 class RequestRow(msgspec.Struct, frozen=True):
@@ -53,6 +64,9 @@ class DeviceView(msgspec.Struct, frozen=True, kw_only=True):
 class Snapshot(msgspec.Struct, frozen=True, kw_only=True):
     """All that the page shows, except the explanation of a request."""
 
+    headline: str
+    ranges: dict[int, RangeFigures]
+    """By the seconds of each time range."""
     trained_for: dict[str, list[str]]
     """Model -> the machines and links of its policy's training."""
     rollout: RolloutView
@@ -82,7 +96,8 @@ def take_snapshot(supervisor: Supervisor) -> Snapshot:
     history = supervisor.history
     policies = supervisor.loaded.policies
     recent, recent_s = history.list_recent()
-    attainment = history.sum_attainment(history.clock() - RECENT_S)
+    counts = history.sum_counts(history.clock() - RECENT_S)
+    points = history.points
     by_device = defaultdict(list)
     for request in recent:
         by_device[request.device].append(request)
@@ -95,6 +110,8 @@ def take_snapshot(supervisor: Supervisor) -> Snapshot:
     troubled += [name for name, _ in misses.most_common()]
     shown = _choose_worst(devices, troubled)
     return Snapshot(
+        headline=write_headline([device.report for device in devices], points, recent, policies),
+        ranges={range_s: history.summarise(range_s) for range_s in RANGES_S},
         trained_for={
             model: policy.bundle.manifest.provenance.hardware.describe()
             for model, policy in policies.items()
@@ -107,9 +124,9 @@ def take_snapshot(supervisor: Supervisor) -> Snapshot:
         # `drift` has an entry for every device.
         num_faulty=len({problem.machine for problem in problems} & supervisor.drift.keys()),
         routes=map_routes(supervisor, recent),
-        recent=compute_point(history.clock(), recent, attainment, devices, supervisor.loaded),
+        recent=compute_point(history.clock(), recent, counts, devices, supervisor.loaded),
         deciders=Counter(map(describe_decider, recent)).most_common(),
-        points=list(history.points),
+        points=points,
         latest=[
             make_row(request, policies)
             for request in history.requests.list_entries()[::-1][:SHOWN_REQUESTS]

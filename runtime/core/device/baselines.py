@@ -16,6 +16,7 @@ in overload. No decision depends on these estimates.
 
 from __future__ import annotations
 
+from dataclasses import dataclass
 from typing import NamedTuple
 
 from drlctl.runtime.artifacts.manifest import Manifest
@@ -28,11 +29,11 @@ from drlctl.runtime.messages import TIERS, Decision
 from drlctl.runtime.messages.telemetry import CapacityReport
 from drlctl.runtime.transport.frames import HEADER_BYTES
 
-COMPUTE_SHARE = 0.5
-"""A machine takes on only as many requests at once as it computes in this share of their deadline.
+SLACK_SHARE = 0.2
+"""The share of its slack that a request may lose to others that are computed at the same time.
 
-A request usually waits for the batch before it, which takes as long as its own. At 1, the estimate
-would count on batches that end too late. Near 0, it would leave cores and batches unused.
+It limits batches and parallel jobs. The rest of the slack is for waiting. Near 1, the estimate
+would count on batches that end too late. At 0, it would leave cores and batches unused.
 """
 
 
@@ -57,7 +58,7 @@ def compute_load_s(alone_s: float, capacity: CapacityReport, deadline_s: float) 
     Its time grows linearly with the number of requests that the machine computes at once.
     """
     busy_s = alone_s * capacity.busy_factor
-    allowed_s = max(alone_s, COMPUTE_SHARE * deadline_s)
+    allowed_s = alone_s + SLACK_SHARE * max(0.0, deadline_s - alone_s)
     if busy_s <= allowed_s:
         return busy_s / capacity.num_slots
 
@@ -75,15 +76,34 @@ def estimate_fleet_factor(up: Connection) -> float:
     return 1 / max(1 - others_share, 1 / (1 + up.num_others))
 
 
+@dataclass(slots=True)
+class VirtualQueue:
+    """The backlog that a baseline would have on a machine or a link.
+
+    With a `fleet_factor` of n, each request stands for n requests of all devices. Those arrive
+    spread out, so a request does not wait for all of them.
+    """
+
+    free_at_s: float = 0.0
+
+    def find_start_s(self, arrives_at_s: float, fleet_factor: float = 1.0) -> float:
+        """When a request would leave the queue."""
+        return arrives_at_s + max(0.0, self.free_at_s - arrives_at_s) / fleet_factor
+
+    def add(self, arrives_at_s: float, load_s: float, fleet_factor: float = 1.0) -> None:
+        """Accept a request."""
+        self.free_at_s = max(self.free_at_s, arrives_at_s) + fleet_factor * load_s
+
+
 class BaselineEstimator:
-    """The virtual queues of one device. Each is the time at which it will be free."""
+    """The virtual queues of one device."""
 
     def __init__(self, node: NodeMachine) -> None:
         self._node = node
-        self._device_free_at_s = 0.0
-        self._uplink_free_at_s = 0.0
-        self._server_free_at_s = 0.0
-        self._downlink_free_at_s = 0.0
+        self._device = VirtualQueue()
+        self._uplink = VirtualQueue()
+        self._server = VirtualQueue()
+        self._downlink = VirtualQueue()
 
     def judge(self, request: Request) -> BaselinesOnTime:
         """Pass a request that has just arrived through the queues of both baselines."""
@@ -98,13 +118,11 @@ class BaselineEstimator:
         scheduler = self._node.scheduler
         plan = hosted.plan(decide_baseline(hosted.manifest, DEVICE))
         compute_s = scheduler.estimate_s(request, plan, at_s)
-        starts_at_s = max(at_s, self._device_free_at_s)
-        if starts_at_s + compute_s > request.due_at_s:
+        if self._device.find_start_s(at_s) + compute_s > request.due_at_s:
             return False
 
         capacity = scheduler.capacities.find(hosted).report(pressure=0.0, at_s=at_s)
-        load_s = compute_load_s(compute_s, capacity, request.deadline_s)
-        self._device_free_at_s = starts_at_s + load_s
+        self._device.add(at_s, compute_load_s(compute_s, capacity, request.deadline_s))
         return True
 
     def _run_on_server(self, request: Request) -> bool:
@@ -127,18 +145,20 @@ class BaselineEstimator:
         compute_s = estimator.estimate_server(Attempt(request, plan), up, tier).expected_s
         download_s = link.expect_response_s(response_bytes)
 
-        # An overdue acknowledgement shows an outage before the server counts as lost.
-        uploads_at_s = max(at_s + link.overdue_s, self._uplink_free_at_s)
-        computes_at_s = max(uploads_at_s + upload_s + 2 * link.delay_s, self._server_free_at_s)
-        downloads_at_s = max(computes_at_s + compute_s, self._downlink_free_at_s)
-        if downloads_at_s + download_s > request.due_at_s:
-            return False
-
         # The other devices would send all their requests too. Only congestion shows a shared link.
         fleet_factor = estimate_fleet_factor(up)
         link_factor = fleet_factor if up.is_congested else 1.0
+
+        # An overdue acknowledgement shows an outage before the server counts as lost.
+        sent_at_s = at_s + link.overdue_s
+        arrives_at_s = self._uplink.find_start_s(sent_at_s, link_factor) + upload_s + link.delay_s
+        computed_at_s = self._server.find_start_s(arrives_at_s, fleet_factor) + compute_s
+        returned_at_s = self._downlink.find_start_s(computed_at_s, link_factor) + download_s
+        if returned_at_s + link.delay_s > request.due_at_s:
+            return False
+
         load_s = compute_load_s(compute_s, server.get_capacity(hosted.version), request.deadline_s)
-        self._uplink_free_at_s = uploads_at_s + link_factor * upload_s
-        self._server_free_at_s = computes_at_s + fleet_factor * load_s
-        self._downlink_free_at_s = downloads_at_s + link_factor * download_s
+        self._uplink.add(sent_at_s, upload_s, link_factor)
+        self._server.add(arrives_at_s, load_s, fleet_factor)
+        self._downlink.add(computed_at_s, download_s, link_factor)
         return True
