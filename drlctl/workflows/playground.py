@@ -70,6 +70,8 @@ class Playground:
             [identify_code(policy_spec) or PRETRAINED, *HEURISTICS], ()
         )
         """Each name that a query may choose -> its bundle, if it has one."""
+        self._own_policy = trained[0].name if trained else PRETRAINED
+        """The policy that the switch calls drlctl."""
         if trained:
             self._policies[trained[0].name] = trained
 
@@ -99,9 +101,8 @@ class Playground:
             return HttpResponse(str(exc).encode(), 400)
 
         self.controls = controls
-        return HttpResponse(
-            msgspec.json.encode(asdict(controls) | {"policies": list(self._policies)})
-        )
+        choices = {"policies": list(self._policies), "own_policy": self._own_policy}
+        return HttpResponse(msgspec.json.encode(asdict(controls) | choices))
 
     def _release(self, policy: str) -> None:
         if policy not in self._policies:

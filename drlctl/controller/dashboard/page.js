@@ -86,18 +86,14 @@ function drawOffline() {
 // ---------------------------------------------------------------- tiles
 
 // The policies that stand for serving without drlctl.
-const BASELINES = ["device-only", "edge-only", "cloud-only"];
+const BASELINES = new Map([["device-only", "device only"], ["edge-only", "server only"], ["cloud-only", "cloud only"]]);
 const counted = ({ num_on_time, num_missed }) => num_on_time + num_missed;
 const shareOf = (part, whole) => (whole ? Math.min(part / whole, 1) : null);
 const amount = (value) => value.toLocaleString("en-US");
 const chosenRange = () => snapshot.ranges[find("#span").value];
 // JSON has null for the infinite latency of a request without a response.
 const latencyText = (seconds) => (seconds === null ? "no response" : time(seconds));
-
-function nameMeasured({ policies }) {
-  const [name] = Object.values(policies);
-  return BASELINES.includes(name) ? name : "drlctl";
-}
+const nameMeasured = ({ policies }) => BASELINES.get(Object.values(policies)[0]) ?? "drlctl";
 
 function shareTile(id, share, text, format = percent) {
   fill(`#${id} .figure`, share === null ? "no data" : format(share), meter(share ?? 0), small(text));

@@ -6,8 +6,10 @@ import "./try.js";
 const POLL_MS = 2000;
 const LOADS = [["Off", 0], ...[2, 5, 20, 50, 100, 200].map((rate) => [`${rate}`, rate]), ["Scenario", null]];
 const UPLINKS = [["Default", null], ...[100, 20, 5, 1, 0.1].map((mbit) => [`${mbit}`, mbit * 125e3]), ["Cut", 0]];
+const BASELINES = [["Device only", "device-only"], ["Server only", "edge-only"]];
 
 const policy = Object.assign(html("select", ""), { ariaLabel: "Policy" });
+const ownPolicy = Object.assign(html("button", "", "drlctl"), { name: "policy", onclick: () => change({ policy: ownPolicy.value }) });
 const message = Object.assign(html("span", "bad"), { role: "alert" });
 const group = (title, ...children) => html("fieldset", "", html("legend", "soft", title), ...children);
 const buttons = (name, choices) => choices.map(([text, value]) =>
@@ -16,10 +18,15 @@ const panel = Object.assign(
   html("div", "",
     group("Send load, requests/s", buttons("rate_per_s", LOADS)),
     group("Emulate the uplink, Mbit/s", buttons("uplink_bytes_per_s", UPLINKS)),
-    group("Switch the policy", policy), message),
+    group("Switch the policy", ownPolicy, buttons("policy", BASELINES), policy), message),
   { id: "controls" });
 let inUse = "";
 let shownRollout = "";
+
+function showPolicy() {
+  policy.value = inUse;
+  for (const button of panel.querySelectorAll("[name=policy]")) button.ariaPressed = button.value === inUse;
+}
 
 // Sends the changes and shows the settings. Returns the text of an error, or "".
 async function send(changes) {
@@ -27,10 +34,11 @@ async function send(changes) {
     const response = await fetch(`controls?${new URLSearchParams(changes)}`, { method: "POST" });
     if (!response.ok) return await response.text();
     const settings = await response.json();
-    for (const button of panel.querySelectorAll("button")) button.ariaPressed = button.value === `${settings[button.name]}`;
+    for (const button of panel.querySelectorAll("button:not([name=policy])")) button.ariaPressed = button.value === `${settings[button.name]}`;
     if (!policy.length) {
       policy.append(...settings.policies.map((name) => new Option(name)));
-      policy.value = inUse;
+      ownPolicy.value = settings.own_policy;
+      showPolicy();
     }
     return "";
   } catch {
@@ -40,7 +48,7 @@ async function send(changes) {
 
 async function change(changes) {
   message.textContent = await send(changes);
-  if (message.textContent) policy.value = inUse;
+  if (message.textContent) showPolicy();
 }
 
 // Another tab may change the settings.
@@ -52,7 +60,7 @@ addEventListener("snapshot", ({ detail: { recent: { policies }, rollout } }) => 
   if (rollout.candidate || ended === shownRollout) return;
   shownRollout = ended;
   [inUse] = Object.values(policies);
-  policy.value = inUse;
+  showPolicy();
 });
 policy.onchange = () => change({ policy: policy.value });
 document.querySelector("#timeline").prepend(panel);

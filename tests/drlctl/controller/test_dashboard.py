@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import contextlib
+import math
+import re
 from pathlib import Path
 from typing import Any
 
@@ -13,16 +15,19 @@ from drlctl.agents.learned.bundle import pack_bundle
 from drlctl.controller.dashboard.explanation import explain
 from drlctl.controller.dashboard.routes import make_page_routes
 from drlctl.controller.dashboard.snapshot import take_snapshot
-from drlctl.controller.history import RECENT_S, History
+from drlctl.controller.figures import Counts
+from drlctl.controller.history import RECENT_S, STEP_S, History
 from drlctl.controller.metrics import Metrics
 from drlctl.controller.roster import Sender
 from drlctl.controller.supervisor import Supervisor
 from drlctl.monitoring.http_status import HttpStatus
 from drlctl.monitoring.node_metrics import NodeHealth
-from drlctl.runtime.messages import FitJob, RoundRecord
+from drlctl.runtime.messages import FitJob, NodeTelemetry, RoundRecord
+from drlctl.runtime.messages.feedback import ComparisonTotals
 from drlctl.runtime.messages.health import Condition
+from drlctl.site.site_config import parse_site_config
 from drlctl.workflows.jobs.site_job import SiteJob
-from tests.support.live.processes import page
+from tests.support.live.processes import page, until
 from tests.support.policies.bundles import make_bundle
 from tests.support.policies.harness import (
     device_of,
@@ -59,7 +64,7 @@ def test_a_point_has_the_figures_of_its_step() -> None:
 
     first, second = history.points
     assert (first.num_requests, first.num_labelled, first.num_wrong) == (3, 2, 1)
-    assert first.latencies_s == pytest.approx([11.0, 20.8])
+    assert first.latencies_s == [21.0, math.inf]  # the request without a response is the slowest
     assert [(action.place, number) for action, number in first.actions] == [("edge", 3)]
     assert (first.uplink_bytes_per_s, second.uplink_bytes_per_s) == (400_000, 0)
     assert (second.rate_per_s, second.num_requests) == (7.0, 0)
@@ -74,12 +79,92 @@ def test_attainment_follows_the_totals_of_a_device_or_else_its_ended_requests() 
     def read(instance: str, totals: tuple[int, int] | None) -> tuple[int, int]:
         report = replace(device.report, ended=(late,), condition=Condition(instance))
         supervisor.read(device.sender, replace(report, slo_totals=totals), harness.now_s)
-        return history.sum_attainment(since_s=0.0)
+        counts = history.sum_counts(since_s=0.0)
+        return counts.num_on_time, counts.num_missed
 
     assert read("first", (500, 500)) == (0, 1)
     assert read("first", (510, 530)) == (10, 31)
     assert read("restarted", (0, 1)) == (10, 32)
     assert read("older version", None) == (10, 33)
+
+
+class Timeline:
+    """A controller whose only device sends one report in each step."""
+
+    def __init__(self) -> None:
+        self.supervisor, harness = supervised()
+        self._ended = harness.run(0.25)[0]
+        (self._device,) = self.supervisor.devices.values()
+        self._now_s = 1000.0
+        self.history = self.supervisor.history = History(lambda: self._now_s)
+        self.step()
+
+    def step(self, *ended: tuple[str, float], after_s: float = STEP_S, **fields: Any) -> str:
+        """Report requests by status and latency, and return the headline."""
+        self._now_s += after_s
+        requests = [replace(self._ended, status=each[0], latency_s=each[1]) for each in ended]
+        report = replace(self._device.report, ended=tuple(requests), origins=(), **fields)
+        self.supervisor.read(self._device.sender, report, self._now_s)
+        self.supervisor.tick(self._now_s)
+        return take_snapshot(self.supervisor).headline
+
+
+def test_figures_cover_the_range_until_the_slo_or_the_policy_changes() -> None:
+    timeline = Timeline()
+    timeline.step(("late", 3.01))
+    timeline.step(*[("ok", 0.2)] * 3, after_s=200)
+    ranges = take_snapshot(timeline.supervisor).ranges
+    assert (ranges[120].counts, ranges[120].latencies_s) == (Counts(3, 0), [0.2, 0.2])
+    assert (ranges[600].counts, ranges[600].latencies_s) == (Counts(3, 1), [0.2, 3.1])
+    assert not ranges[600].is_cut_short
+
+    timeline.supervisor.loaded.scenario = parse_site_config("workload.deadline_s = 7.0")
+    timeline.step(("late", 9.0))
+    timeline.step(("ok", 5.0))
+    figures = timeline.history.summarise(600)
+    assert (figures.counts, figures.latencies_s) == (Counts(1, 0), [5.0, 5.0])
+    assert figures.is_cut_short
+
+    scenario = timeline.supervisor.loaded.scenario
+    timeline.supervisor.loaded = released(heuristic_bundle(), policy_spec="random")
+    timeline.supervisor.loaded.scenario = scenario
+    timeline.step(("ok", 5.0))
+    figures = timeline.history.summarise(600)
+    assert (figures.counts, figures.latencies_s) == (Counts(), [])
+
+
+def test_a_sample_of_requests_stands_for_all_of_its_step() -> None:
+    timeline = Timeline()
+    timeline.step(slo_totals=(0, 0))
+    timeline.step(*[("ok", 0.1)] * 10, slo_totals=(10, 0))
+    timeline.step(("ok", 0.4), slo_totals=(30, 0))
+    assert timeline.history.summarise(120).latencies_s == [0.4, 0.4]
+
+
+def test_the_requests_of_an_outage_count_when_the_device_is_back() -> None:
+    timeline = Timeline()
+    timeline.step(slo_totals=(5, 0), comparison_totals=ComparisonTotals(0, 5, 5, 5))
+    timeline.supervisor.tick(1e6)
+    assert take_snapshot(timeline.supervisor).headline == "No device is reporting."
+
+    timeline.step(slo_totals=(95, 10), comparison_totals=ComparisonTotals(1, 7, 100, 9), after_s=60)
+    assert timeline.history.summarise(120).counts == Counts(90, 10, 100, 1, 2, 95, 4)
+
+
+def test_the_headline_says_what_is_happening_now() -> None:
+    timeline = Timeline()
+    on_time, late, failed = ("ok", 0.1), ("late", 3.0), ("peer_lost", 0.0)
+    cut_off = {"nodes": (NodeTelemetry(tier="device"),)}
+    assert timeline.step() == "No requests in the last 10 s."
+    assert timeline.step(rate_per_s=5.0).startswith("Requests are arriving")
+    assert re.fullmatch(r"Serving on edge \(.+\)\.", timeline.step(on_time))
+    assert timeline.step(on_time, late, late).endswith("). Most miss the SLO.")
+    assert timeline.step(on_time, on_time, on_time, failed).startswith("Serving 75% of requests on")
+    assert timeline.step(failed, **cut_off, after_s=12) == (
+        "No server has been reachable for 12 s. Most requests are failing."
+    )
+    device_of(timeline.supervisor, b"second").run(0.25)
+    assert take_snapshot(timeline.supervisor).headline.startswith("1 of 2 devices cannot reach a")
 
 
 @pytest.mark.slow
@@ -182,8 +267,11 @@ def test_the_page_in_a_browser(browser: Any, tmp_path: Path) -> None:
         tab.on("request", lambda request: fetched.append(request.url))
         tab.goto(http.address.replace("://", "://anybody:secret@"))
         tab.wait_for_selector("#state:text('No device')")
+        assert tab.inner_text("#tiles").count("no data") == 5
         run(5)
         tab.wait_for_selector("#state:text('Healthy')")
+        tab.wait_for_selector("#on-time:has-text('100%')")
+        assert tab.inner_text("#without").count("no data") == 2  # its device has an older version
         assert tab.locator(".node h3").all_inner_texts() == [HOSTILE_NAME, "edge", "cloud"]
         tab.wait_for_selector("#why .chosen:has-text('edge')")
         ended = supervisor.history.latest[-1].ended
@@ -207,7 +295,12 @@ def test_the_page_in_a_browser(browser: Any, tmp_path: Path) -> None:
                 replace(supervisor.history.requests.list_entries()[-1].ended, correct=correct),
                 1.0,
             )
-        tab.wait_for_selector("#correct .figure:has-text('75% of 4')")
+
+        def shows_accuracy() -> bool:
+            supervisor.tick(harness.now_s)
+            return tab.is_visible("#correct .figure:has-text('75% of 4')")
+
+        until(shows_accuracy)
         assert tab.is_hidden("#controls")
         assert tab.is_hidden("#training")
         record = RoundRecord(
@@ -234,6 +327,10 @@ def test_the_page_in_a_browser(browser: Any, tmp_path: Path) -> None:
         run(1)
         tab.wait_for_selector("#notices:has-text('does not reach the cloud')")
         assert "unreachable" in tab.inner_text(".node.bad")
+        tops = [
+            tab.locator(each).bounding_box()["y"] for each in ("#notices", "#headline", "#tiles")
+        ]
+        assert tops == sorted(tops)  # at a phone's width
         harness.num_links = 1
         run(1)
         tab.wait_for_selector(".node.bad", state="detached")

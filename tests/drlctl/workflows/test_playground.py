@@ -3,14 +3,19 @@
 from __future__ import annotations
 
 import json
+import time
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
 from pathlib import Path
+from statistics import fmean
 from typing import Any
 from urllib.request import Request
 
 import pytest
 from msgspec.structs import replace
 
+from drlctl.client.client import Client
+from drlctl.client.responses import RequestFailed
 from drlctl.envs.scenario import load_scenario
 from drlctl.frontends.http.frontend import HttpFrontend
 from drlctl.monitoring.http_status import HttpStatus, PagesConfig
@@ -19,6 +24,9 @@ from drlctl.operate.founding import prepare_site
 from drlctl.operate.publishing import publish
 from drlctl.policy.model_policy import ModelPolicy
 from drlctl.policy.pretrained import make_general_policy, measure_reference
+from drlctl.runtime.artifacts.examples import load_sample
+from drlctl.runtime.core.device.baselines import decide_baseline
+from drlctl.runtime.core.node_spec import DEVICE, EDGE
 from drlctl.site.releases import ReleaseFolder
 from drlctl.workflows.playground import Controls, Playground
 from tests.support.live.processes import page, until, up
@@ -121,17 +129,22 @@ def test_the_timeline_follows_the_controls_on_real_links_and_under_a_traffic_bud
         tab.on("pageerror", lambda error: errors.append(error))
         tab.goto(running.ready["page"])
         tab.click("[name=rate_per_s][value='5']")
-        tab.select_option("#controls select", "edge-only")
+        tab.click("#controls :text-is('Server only')")
         tab.wait_for_selector("#actions text:text('edge-only')")
         tab.click("#controls :text-is('0.1')")
         wait_for("edge", 1, 25_000)
         tab.wait_for_selector("#emulated:text('emulated')")
+        tab.wait_for_selector("#on-time h2:text('On time with server only')")
+        assert tab.input_value("#controls select") == "edge-only"
+        tab.click("#controls :text-is('drlctl')")
+        tab.wait_for_selector("#on-time h2:text('On time with drlctl')")
         tab.click("#controls :text-is('Cut')")
         wait_for("device", 0, 0)
         tab.reload()
         tab.wait_for_selector("[aria-pressed=true]:text-is('Cut')")
         tab.wait_for_selector("#bandwidth .figure:has-text('down')")
-        until(lambda: tab.input_value("#controls select") == "edge-only")
+        tab.wait_for_selector("[aria-pressed=true]:text-is('drlctl')")
+        tab.select_option("#controls select", "edge-only")
         assert tab.is_hidden("#sampled")
         tab.click("#controls :text-is('Default')")
         wait_for("edge", 25_000, 1e12)
@@ -139,3 +152,57 @@ def test_the_timeline_follows_the_controls_on_real_links_and_under_a_traffic_bud
         until(lambda: running.read_snapshot()["recent"]["rate_per_s"] == 0, 90)
         assert not errors
     assert running.process.returncode == 0
+
+
+@pytest.mark.long
+@pytest.mark.timed
+def test_the_estimates_on_the_page_are_near_real_runs_through_an_outage(
+    browser: Any, tmp_path: Path, digits_model: Path
+) -> None:
+    """A camera sends 5 frames a second to a device that computes 2.5, and loses its link."""
+    num_frames, cut_at, restored_at = 100, 30, 70
+    image = load_sample(digits_model, "validation").images[0]
+
+    def is_on_time(decision: str) -> bool:
+        try:
+            return client.infer(image, decision=decision).outcome.status == "ok"
+        except RequestFailed:
+            return False
+
+    def measure_percents(*decisions: str) -> list[float]:
+        frames = []
+        started_at_s = time.monotonic()
+        with ThreadPoolExecutor(num_frames * len(decisions)) as pool:
+            for frame in range(num_frames):
+                time.sleep(max(0.0, started_at_s + frame / 5 - time.monotonic()))
+                if frame in (cut_at, restored_at):
+                    tab.click(f"#controls :text-is('{'Cut' if frame == cut_at else 'Default'}')")
+                frames.append([pool.submit(is_on_time, decision) for decision in decisions])
+        return [100 * fmean(each.result() for each in run) for run in zip(*frames, strict=True)]
+
+    def read_percent(tile: str) -> float:
+        return float(tab.inner_text(f"#{tile} .figure").partition("%")[0])
+
+    speeds = ("topology.device.full_model_s=0.4", "topology.edge.full_model_s=0.05")
+    options = [f"--set={each}" for each in (*speeds, "topology.cloud.full_model_s=0.05")]
+    with (
+        up(tmp_path, "local", "--slo", "700ms", "--degrade", *options) as running,
+        Client() as client,
+    ):
+        tab = browser.new_page()
+        tab.goto(running.ready["page"])
+        tab.wait_for_selector("#state:text('Healthy')")
+        measured = measure_percents("")
+        tab.wait_for_selector(f"#on-time:has-text('of {num_frames} requests')")
+        shown = [read_percent(tile) for tile in ("on-time", "device-only", "server-only")]
+        assert "estimated" in tab.inner_text("#without")
+
+        # The two baselines use different machines, so they can run at the same time.
+        manifest = client.describe()
+        real = measure_percents(
+            *(decide_baseline(manifest, tier).label() for tier in (DEVICE, EDGE))
+        )
+
+    print(f"drlctl, device only, server only: shown {shown}, real {measured + real}")
+    assert all(25 < percent < 75 for percent in real)
+    assert shown == pytest.approx(measured + real, abs=10)
