@@ -9,7 +9,7 @@ import msgspec
 import numpy as np
 from msgspec.structs import astuple
 
-from drlctl.runtime.messages import ANSWERED, DeviceReport, Ended
+from drlctl.runtime.messages import DeviceReport, Ended, Status
 from drlctl.runtime.messages.feedback import ComparisonTotals
 
 BUCKETS_S = np.array(
@@ -27,16 +27,11 @@ class Counts(msgspec.Struct, frozen=True):
     num_on_time: int = 0
     num_missed: int = 0
     num_estimated: int = 0
-    """Those of the two above whose devices report `ComparisonTotals`, which the rest add up."""
+    """Those of both kinds whose devices report `ComparisonTotals`. Its fields follow."""
     num_device_only: int = 0
     num_server_only: int = 0
     num_responses: int = 0
     num_exact: int = 0
-
-    @property
-    def num_requests(self) -> int:
-        """All counted requests."""
-        return self.num_on_time + self.num_missed
 
 
 def read_totals(report: DeviceReport) -> Counts | None:
@@ -65,20 +60,33 @@ def sum_counts(counts: Iterable[Counts]) -> Counts:
     return Counts(*map(sum, zip(*map(astuple, counts), strict=True)))
 
 
-def build_histogram(ended: Sequence[Ended], num_requests: int) -> np.ndarray:
-    """The number of requests in each of BUCKETS_S. Those without a response are in the last.
+def build_histograms(ended: Sequence[Ended], counts: Counts) -> np.ndarray:
+    """The number of responses in each of BUCKETS_S, with a row for those on time and the late ones.
 
-    `ended` may be a sample of `num_requests`. It is scaled up, because devices sample just when
-    their link is bad.
+    `ended` may be a sample of the counted requests. Those on time are scaled up, because devices
+    sample just when their link is bad.
     """
-    latencies_s = [each.latency_s if each.status in ANSWERED else math.inf for each in ended]
-    histogram = np.bincount(np.searchsorted(BUCKETS_S, latencies_s), minlength=len(BUCKETS_S))
-    return histogram * max(1.0, num_requests / max(1, len(ended)))
+
+    def count_latencies(status: Status) -> np.ndarray:
+        latencies_s = [each.latency_s for each in ended if each.status == status]
+        return np.bincount(np.searchsorted(BUCKETS_S, latencies_s), minlength=len(BUCKETS_S))
+
+    on_time = count_latencies("ok")
+    scale = max(1.0, counts.num_on_time / max(1, on_time.sum()))
+    return np.stack([scale * on_time, count_latencies("late")])
 
 
-def find_percentiles_s(histogram: np.ndarray) -> list[float]:
-    """p50 and p99; infinite if too many requests have no response, and empty without requests."""
-    ranks = histogram.cumsum()
+def find_percentiles_s(histograms: np.ndarray, counts: Counts) -> list[float]:
+    """p50 and p99 of all counted requests; empty if they are unknown.
+
+    A miss without a reported response counts as infinitely slow. It may have failed, or still wait.
+    """
+    on_time, late = histograms
+    if counts.num_on_time and not on_time.any():
+        return []
+
+    ranks = (on_time + late).cumsum()
+    ranks[-1] += max(0, counts.num_missed - late.sum())
     if not ranks[-1]:
         return []
     return BUCKETS_S[np.searchsorted(ranks, (0.5 * ranks[-1], 0.99 * ranks[-1]))].tolist()

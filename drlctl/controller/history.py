@@ -16,7 +16,7 @@ from drlctl.controller.candidate import LoadedRelease
 from drlctl.controller.decision_text import DecisionText, describe_reported
 from drlctl.controller.figures import (
     Counts,
-    build_histogram,
+    build_histograms,
     count_ended,
     find_percentiles_s,
     read_totals,
@@ -175,7 +175,7 @@ class History:
         """Misses are rare, and are kept longer."""
         self.events = FairLog[Event](MAX_EVENTS)
         self._steps: deque[tuple[Point, np.ndarray]] = deque(maxlen=SPAN_S // STEP_S)
-        """The points of the timeline, each with its latency histogram."""
+        """The points of the timeline, each with its latency histograms."""
         self._counts: deque[tuple[float, Counts]] = deque(maxlen=MAX_REPORTS)
         """The time of each recent report, and what it has added."""
         self._totals: dict[str, tuple[str, Counts | None]] = {}
@@ -233,12 +233,13 @@ class History:
             since_s = steps[outdated[-1] + 1][0].at_s
             steps = steps[outdated[-1] + 2 :]
 
-        histogram = sum((each for _, each in steps), start=build_histogram((), num_requests=0))
+        counts = sum_counts(point.counts for point, _ in steps)
+        histograms = sum((each for _, each in steps), start=build_histograms((), Counts()))
         return RangeFigures(
             since_s=since_s,
             is_cut_short=bool(outdated),
-            counts=sum_counts(point.counts for point, _ in steps),
-            latencies_s=find_percentiles_s(histogram),
+            counts=counts,
+            latencies_s=find_percentiles_s(histograms, counts),
         )
 
     def note(self, text: str, device: str = "") -> None:
@@ -269,8 +270,8 @@ class History:
             requests = [request for request in self.latest if request.at_s > last_s]
             counts = self.sum_counts(last_s)
             point = compute_point(now_s, requests, counts, devices, loaded)
-            histogram = build_histogram([each.ended for each in requests], counts.num_requests)
-            self._steps.append((point, histogram))
+            histograms = build_histograms([each.ended for each in requests], counts)
+            self._steps.append((point, histograms))
 
     def find(self, number: str) -> Request | None:
         """The request with this decimal number, if it is still kept."""
@@ -306,5 +307,5 @@ def compute_point(
         counts=counts,
         num_labelled=sum(each.correct is not None for each in ended),
         num_wrong=sum(each.correct is False for each in ended),
-        latencies_s=find_percentiles_s(build_histogram(ended, len(ended))),
+        latencies_s=find_percentiles_s(build_histograms(ended, counts), counts),
     )

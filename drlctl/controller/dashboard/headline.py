@@ -16,6 +16,7 @@ def write_headline(
     points: Sequence[Point],
     recent: Sequence[Request],
     policies: Mapping[str, ModelPolicy],
+    at_s: float,
 ) -> str:
     """Describe any outage, and where requests are served.
 
@@ -24,14 +25,15 @@ def write_headline(
         points: The timeline.
         recent: The requests of the last RECENT_S, the newest first.
         policies: The policy of each model.
+        at_s: The present time.
     """
     if not reports:
         return "No device is reporting."
     serving = _describe_serving(recent, policies) if recent else _describe_silence(reports)
-    return f"{_describe_outage(reports, points)} {serving}".strip()
+    return f"{_describe_outage(reports, points, at_s)} {serving}".strip()
 
 
-def _describe_outage(reports: Sequence[DeviceReport], points: Sequence[Point]) -> str:
+def _describe_outage(reports: Sequence[DeviceReport], points: Sequence[Point], at_s: float) -> str:
     num_cut_off = sum(len(report.nodes) < 2 for report in reports)
     if not num_cut_off:
         return ""
@@ -39,10 +41,9 @@ def _describe_outage(reports: Sequence[DeviceReport], points: Sequence[Point]) -
         return f"{num_cut_off} of {len(reports)} devices cannot reach a server."
 
     reached_at_s = [point.at_s for point in points if point.uplink_bytes_per_s]
-    outage_s = points[-1].at_s - reached_at_s[-1] if reached_at_s else 0.0
-    if outage_s < 1:  # it has just begun, or its beginning is not on the timeline
+    if not reached_at_s:
         return "No server is reachable."
-    return f"No server has been reachable for {outage_s:.0f} s."
+    return f"No server has been reachable for {at_s - reached_at_s[-1]:.0f}\N{NO-BREAK SPACE}s."
 
 
 def _describe_silence(reports: Sequence[DeviceReport]) -> str:
@@ -58,13 +59,20 @@ def _describe_serving(recent: Sequence[Request], policies: Mapping[str, ModelPol
     if 2 * len(answered) < len(latest):
         return "Most requests are failing."
 
-    decisions = Counter(each.decision for each in answered if each.decision is not None)
-    if not decisions:
+    choices = [describe_reported(each.decision, policies) for each in answered if each.decision]
+    if not choices:
         return "Serving reused responses."
-    ((decision, count),) = decisions.most_common(1)
-    choice = describe_reported(decision, policies)
-    share = "" if count == len(latest) else f" {count / len(latest):.0%} of requests"
-    text = f"Serving{share} on {choice.place} ({choice.detail})."
 
+    place, is_everywhere = _find_usual([each.place for each in choices])
+    detail, is_always = _find_usual([each.detail for each in choices if each.place == place])
+    where = f"on the {place}" if is_everywhere else f"mainly on the {place}"
+    how = f" with {detail}" if is_always else f", most often with {detail}"
     is_mostly_late = 2 * sum(each.status == "ok" for each in latest) < len(latest)
-    return f"{text} Most miss the SLO." if is_mostly_late else text
+    misses = " Most requests miss the SLO." if is_mostly_late else ""
+    return f"Serving {where}{how}.{misses}"
+
+
+def _find_usual(texts: Sequence[str]) -> tuple[str, bool]:
+    """The most frequent text, and whether it is the only one."""
+    counts = Counter(texts)
+    return max(counts, key=counts.__getitem__), len(counts) == 1

@@ -91,22 +91,19 @@ const counted = ({ num_on_time, num_missed }) => num_on_time + num_missed;
 const shareOf = (part, whole) => (whole ? Math.min(part / whole, 1) : null);
 const amount = (value) => value.toLocaleString("en-US");
 const chosenRange = () => snapshot.ranges[find("#span").value];
-// JSON has null for the infinite latency of a request without a response.
-const latencyText = (seconds) => (seconds === null ? "no response" : time(seconds));
+// JSON has null for the infinite latency of a miss without a response.
+const latencyText = (seconds) => (seconds === null ? "> SLO" : time(seconds));
 const nameMeasured = ({ policies }) => BASELINES.get(Object.values(policies)[0]) ?? "drlctl";
 
 function shareTile(id, share, text, format = percent) {
   fill(`#${id} .figure`, share === null ? "no data" : format(share), meter(share ?? 0), small(text));
 }
 
-function drawP99({ counts, latencies_s: [p50, p99] }, sloS) {
-  // Overdue requests are misses, but have no latency yet.
-  const isMissed = counts.num_missed > counted(counts) / 100;
-  const isKnown = p99 !== undefined && p99 !== null && (p99 > sloS || !isMissed);
-  const value = isKnown ? time(p99) : isMissed || p99 === null ? "> SLO" : "no data";
+function drawP99({ latencies_s: [p50, p99] }, sloS) {
+  const sloShare = p99 === undefined ? 0 : (p99 ?? Infinity) / sloS;
   const median = p50 === undefined ? "" : `; p50 ${latencyText(p50)}`;
-  fill("#p99 .figure", value, meter(isKnown ? p99 / sloS : Number(value !== "no data")), small(`SLO ${time(sloS)}${median}`));
-  find("#p99").classList.toggle("warn", value === "> SLO" || p99 > sloS);
+  fill("#p99 .figure", p99 === undefined ? "no data" : latencyText(p99), meter(sloShare), small(`SLO ${time(sloS)}${median}`));
+  find("#p99").classList.toggle("warn", sloShare > 1);
 }
 
 function drawTiles({ recent, num_devices }) {
@@ -305,7 +302,7 @@ function drawActions(axis, { deciders, recent }) {
   }
   const frequent = [...counts.values()].sort((one, other) => other.number - one.number).slice(0, SHOWN_ACTIONS);
   fill("#legend", frequent.map(({ action }) => swatch(colourOf(action), nameOf(action))));
-  fill("#actions .figure", deciders.slice(0, 2).map(([name, number]) => small(`${percent(number / recent.num_requests)} now by ${name}`)));
+  fill("#actions .figure", deciders.slice(0, 2).map(([name, number]) => small(`${percent(number / recent.num_requests)} by ${name}`)));
   chart("actions", [], percent, linear(1), { ...axis, roof: 16 }, (plot) => [...stackActions(axis.points, plot), ...markPolicies(axis.points, plot)]);
 }
 
@@ -323,17 +320,12 @@ function drawAccuracy(axis, { recent }, { since_s }) {
   chart("correct", [(point) => (point.num_labelled ? lately(point) : null)], percent, linear(1), axis);
 }
 
-// A point has few requests, so each includes those of the seconds before it.
-function drawAttainment(axis, { recent }) {
-  const line = (part, whole) => (last) => {
-    const lately = axis.points.filter(({ at_s }) => at_s <= last.at_s && at_s > last.at_s - GAP_S);
-    const sum = (count) => lately.reduce((total, point) => total + count(point.counts), 0);
-    return whole(last.counts) ? shareOf(sum((counts) => counts[part]), sum(whole)) : null;
-  };
-  const estimated = (counts) => counts.num_estimated;
+function drawAttainment(axis) {
+  const measured = ({ counts }) => shareOf(counts.num_on_time, counted(counts));
+  const estimated = (name) => ({ counts }) => shareOf(counts[name], counts.num_estimated);
   fill("#attainment .figure", html("span", "legend soft",
-    swatch("var(--accent)", nameMeasured(recent)), swatch("var(--split)", "server only (estimated)"), swatch("var(--device)", "device only (estimated)")));
-  chart("attainment", [line("num_device_only", estimated), line("num_server_only", estimated), line("num_on_time", counted)], percent, linear(1), axis);
+    swatch("var(--accent)", "measured"), swatch("var(--split)", "server only, estimated"), swatch("var(--device)", "device only, estimated")));
+  chart("attainment", [estimated("num_device_only"), estimated("num_server_only"), measured], percent, linear(1), axis);
 }
 
 function drawTimeline({ points: all, recent, devices }) {
@@ -357,11 +349,11 @@ function drawTimeline({ points: all, recent, devices }) {
   const [p50, p99] = [0, 1].map((index) => (point) => (point.latencies_s.length ? point.latencies_s[index] ?? Infinity : null));
   const labelSlo = ({ x, y }) => points.slice(-1).map(({ slo_s }) => svg("text", { x: x(recent.at_s), y: y(slo_s) - 4, "text-anchor": "end" }, `SLO ${time(slo_s)}`));
   const [median] = chosenRange().latencies_s;
-  figure("latency", median !== undefined && `p50 ${latencyText(median)}`, median !== undefined && "pale: p99; at the top: no response");
+  figure("latency", median !== undefined && `p50 ${latencyText(median)}`, median !== undefined && "p99 is pale; top: no response");
   chart("latency", [p50, p99, (point) => point.slo_s], time, logarithmic(1), { ...axis, roof: 14, labels: [`${span / 60} min ago`, "now"] }, labelSlo);
 
   drawAccuracy(axis, snapshot, chosenRange());
-  drawAttainment(axis, snapshot);
+  drawAttainment(axis);
 }
 
 function drawTraining({ training }) {

@@ -103,6 +103,7 @@ def take_snapshot(supervisor: Supervisor) -> Snapshot:
         by_device[request.device].append(request)
 
     devices = list(supervisor.devices.copy().values())
+    reports = [device.report for device in devices]
     problems = supervisor.find_problems(time.monotonic())
     worst = shorten_problems(problems)
     misses = Counter(request.device for request in recent if request.ended.status != "ok")
@@ -110,7 +111,7 @@ def take_snapshot(supervisor: Supervisor) -> Snapshot:
     troubled += [name for name, _ in misses.most_common()]
     shown = _choose_worst(devices, troubled)
     return Snapshot(
-        headline=write_headline([device.report for device in devices], points, recent, policies),
+        headline=write_headline(reports, points, recent, policies, history.clock()),
         ranges={range_s: history.summarise(range_s) for range_s in RANGES_S},
         trained_for={
             model: policy.bundle.manifest.provenance.hardware.describe()

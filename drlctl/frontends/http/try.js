@@ -81,7 +81,7 @@ async function listModels() {
   models.append(...names.map((name) => new Option(name)));
   models.hidden = names.length < 2;
   showCommand();
-  document.querySelector("#notices").after(section);
+  (document.querySelector("#timeline") ?? document.querySelector("#notices")).after(section);
 }
 
 picker.onchange = () => send(picker.files[0]);

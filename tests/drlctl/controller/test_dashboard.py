@@ -44,14 +44,16 @@ def test_a_point_has_the_figures_of_its_step() -> None:
     supervisor, harness = supervised()
     ended, now_s = harness.run(0.25)[0], [100.0]
     history = supervisor.history = History(lambda: now_s[0])
-    for status, latency_s, cost, correct in (
-        ("ok", 1.0, 1.0, True),
-        ("late", 21.0, 2.0, False),
-        ("deadline", 99.0, 6.0, None),
-    ):
-        history.add(
-            "d", replace(ended, status=status, latency_s=latency_s, correct=correct), cost, None
+    requests = tuple(
+        replace(ended, status=status, latency_s=latency_s, correct=correct)
+        for status, latency_s, correct in (
+            ("ok", 1.0, True),
+            ("late", 21.0, False),
+            ("deadline", 99.0, None),
         )
+    )
+    (device,) = supervisor.devices.values()
+    supervisor.read(device.sender, replace(device.report, ended=requests), harness.now_s)
 
     assert [request.ended.status for request in history.missed.list_entries()] == [
         "late",
@@ -136,9 +138,20 @@ def test_figures_cover_the_range_until_the_slo_or_the_policy_changes() -> None:
 def test_a_sample_of_requests_stands_for_all_of_its_step() -> None:
     timeline = Timeline()
     timeline.step(slo_totals=(0, 0))
-    timeline.step(*[("ok", 0.1)] * 10, slo_totals=(10, 0))
-    timeline.step(("ok", 0.4), slo_totals=(30, 0))
+    timeline.step(slo_totals=(5, 0))
+    assert timeline.history.summarise(120).latencies_s == []
+    timeline.step(*[("ok", 0.1)] * 10, slo_totals=(15, 0))
+    timeline.step(("ok", 0.4), slo_totals=(35, 0))
     assert timeline.history.summarise(120).latencies_s == [0.4, 0.4]
+
+
+def test_overdue_requests_are_in_the_percentiles_before_they_end() -> None:
+    timeline = Timeline()
+    timeline.step(slo_totals=(0, 0))
+    timeline.step(("ok", 0.1), slo_totals=(1, 2))
+    assert timeline.history.summarise(120).latencies_s == [math.inf, math.inf]
+    timeline.step(("late", 4.0), ("late", 5.0), slo_totals=(1, 2))
+    assert timeline.history.summarise(120).latencies_s == [4.0, 5.0]
 
 
 def test_the_requests_of_an_outage_count_when_the_device_is_back() -> None:
@@ -157,11 +170,11 @@ def test_the_headline_says_what_is_happening_now() -> None:
     cut_off = {"nodes": (NodeTelemetry(tier="device"),)}
     assert timeline.step() == "No requests in the last 10 s."
     assert timeline.step(rate_per_s=5.0).startswith("Requests are arriving")
-    assert re.fullmatch(r"Serving on edge \(.+\)\.", timeline.step(on_time))
-    assert timeline.step(on_time, late, late).endswith("). Most miss the SLO.")
-    assert timeline.step(on_time, on_time, on_time, failed).startswith("Serving 75% of requests on")
+    assert re.fullmatch(r"Serving on the edge with [^.]+\.", timeline.step(on_time))
+    assert timeline.step(on_time, late, late).endswith(". Most requests miss the SLO.")
+    assert "Most" not in timeline.step(on_time, on_time, on_time, failed)
     assert timeline.step(failed, **cut_off, after_s=12) == (
-        "No server has been reachable for 12 s. Most requests are failing."
+        "No server has been reachable for 12\N{NO-BREAK SPACE}s. Most requests are failing."
     )
     device_of(timeline.supervisor, b"second").run(0.25)
     assert take_snapshot(timeline.supervisor).headline.startswith("1 of 2 devices cannot reach a")
