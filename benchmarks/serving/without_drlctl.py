@@ -10,7 +10,6 @@ A site takes about 1.5 CPU-seconds. The estimator was tuned on sites from 200000
 from __future__ import annotations
 
 import argparse
-import logging
 import math
 import random
 from collections import defaultdict
@@ -106,7 +105,6 @@ def main() -> None:
     parser.add_argument("--count", type=int, default=20)
     given = parser.parse_args()
 
-    logging.disable(logging.WARNING)
     errors_points = defaultdict[str, list[float]](list)
     print("SIMULATED, % on time: estimated / real")
     for number in range(given.first, given.first + given.count):

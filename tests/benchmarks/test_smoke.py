@@ -300,3 +300,7 @@ def test_poison() -> None:
     )
     assert "'crash'), '400')" in done.stdout
     assert "goodput is" in done.stdout
+
+
+def test_without_drlctl(run: Run) -> None:
+    assert "server only, one device: 1 of 1" in run("without_drlctl --first 200008 --count 1")

@@ -35,6 +35,12 @@ SLACK_SHARE = 0.2
 It limits batches and parallel jobs. The rest of the slack is for waiting. Near 1, the estimate
 would count on batches that end too late. At 0, it would leave cores and batches unused.
 """
+LEAST_SERVER_SHARE = 0.05
+"""The share of a server that a device gets while clients that are no devices overload it.
+
+Their load varies, so a few requests pass. At 0, one request would block the virtual queue for ever.
+A much larger share would hide the overload.
+"""
 
 
 class BaselinesOnTime(NamedTuple):
@@ -76,23 +82,30 @@ def estimate_fleet_factor(up: Connection) -> float:
     return 1 / max(1 - others_share, 1 / (1 + up.num_others))
 
 
+def estimate_server_factor(up: Connection) -> float:
+    """The server's capacity, relative to the part of it that this device would get."""
+    if up.num_others:
+        return estimate_fleet_factor(up)
+    return 1 / max(1 - up.others_load, LEAST_SERVER_SHARE)
+
+
 @dataclass(slots=True)
 class VirtualQueue:
     """The backlog that a baseline would have on a machine or a link.
 
-    With a `fleet_factor` of n, each request stands for n requests of all devices. Those arrive
-    spread out, so a request does not wait for all of them.
+    With a `factor` of n, each request stands for n requests of all senders. Those arrive spread
+    out, so a request does not wait for all of them.
     """
 
     free_at_s: float = 0.0
 
-    def find_start_s(self, arrives_at_s: float, fleet_factor: float = 1.0) -> float:
-        """When a request would leave the queue."""
-        return arrives_at_s + max(0.0, self.free_at_s - arrives_at_s) / fleet_factor
+    def find_start_s(self, arrives_at_s: float, factor: float = 1.0) -> float:
+        """When a request would be served."""
+        return arrives_at_s + max(0.0, self.free_at_s - arrives_at_s) / factor
 
-    def add(self, arrives_at_s: float, load_s: float, fleet_factor: float = 1.0) -> None:
+    def add(self, arrives_at_s: float, load_s: float, factor: float = 1.0) -> None:
         """Accept a request."""
-        self.free_at_s = max(self.free_at_s, arrives_at_s) + fleet_factor * load_s
+        self.free_at_s = max(self.free_at_s, arrives_at_s) + factor * load_s
 
 
 class BaselineEstimator:
@@ -146,19 +159,21 @@ class BaselineEstimator:
         download_s = link.expect_response_s(response_bytes)
 
         # The other devices would send all their requests too. Only congestion shows a shared link.
-        fleet_factor = estimate_fleet_factor(up)
-        link_factor = fleet_factor if up.is_congested else 1.0
+        server_factor = estimate_server_factor(up)
+        link_factor = estimate_fleet_factor(up) if up.is_congested else 1.0
+        others_backlog_s = server.backlog_s * min(1.0, up.others_load)
 
         # An overdue acknowledgement shows an outage before the server counts as lost.
         sent_at_s = at_s + link.overdue_s
         arrives_at_s = self._uplink.find_start_s(sent_at_s, link_factor) + upload_s + link.delay_s
-        computed_at_s = self._server.find_start_s(arrives_at_s, fleet_factor) + compute_s
+        starts_at_s = self._server.find_start_s(arrives_at_s, server_factor)
+        computed_at_s = max(starts_at_s, arrives_at_s + others_backlog_s) + compute_s
         returned_at_s = self._downlink.find_start_s(computed_at_s, link_factor) + download_s
         if returned_at_s + link.delay_s > request.due_at_s:
             return False
 
         load_s = compute_load_s(compute_s, server.get_capacity(hosted.version), request.deadline_s)
         self._uplink.add(sent_at_s, upload_s, link_factor)
-        self._server.add(arrives_at_s, load_s, fleet_factor)
+        self._server.add(arrives_at_s, load_s, server_factor)
         self._downlink.add(computed_at_s, download_s, link_factor)
         return True

@@ -117,6 +117,18 @@ def test_a_device_gets_its_share_of_a_busy_server_but_at_least_a_fair_one(
     assert estimate(device, [1 + number / 2 for number in range(40)])[1] == num_on_time
 
 
+@pytest.mark.parametrize(
+    ("others_load", "backlog_s", "num_on_time"),
+    [(0.0, 5.0, 40), (0.8, 0.0, 16), (1.5, 0.0, 6), (1.5, 0.8, 0)],
+)
+def test_other_clients_take_a_part_of_the_server(
+    others_load: float, backlog_s: float, num_on_time: int
+) -> None:
+    server = NodeTelemetry(tier="edge", time_factor=SLOW, backlog_s=backlog_s)
+    device = make_site_device(server=server, others_load=others_load)
+    assert estimate(device, [1 + number / 2 for number in range(40)])[1] == num_on_time
+
+
 @pytest.mark.parametrize(("window", "num_on_time"), [(float("inf"), 40), (2.0, 16)])
 def test_only_a_congested_link_counts_as_shared(window: float, num_on_time: int) -> None:
     device = make_site_device(others_shares=(0.8,), num_others=4)
