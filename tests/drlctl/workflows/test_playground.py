@@ -191,7 +191,7 @@ def test_the_estimates_on_the_page_are_near_real_runs_through_an_outage(
     ):
         tab = browser.new_page()
         tab.goto(running.ready["page"])
-        tab.wait_for_selector("#state:text('Healthy')")
+        tab.wait_for_selector("#state:text-is('Healthy')")
         measured = measure_percents("")
         tab.wait_for_selector(f"#on-time:has-text('of {num_frames} requests')")
         shown = [read_percent(tile) for tile in ("on-time", "device-only", "server-only")]
