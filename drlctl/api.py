@@ -35,6 +35,7 @@ from drlctl.experiments.studies.reports import write_report
 from drlctl.operate.local_site import launch_site
 from drlctl.policy.model_policy import ModelPolicy
 from drlctl.runtime.config.parsing import decode_config
+from drlctl.runtime.errors import InvalidConfig
 from drlctl.runtime.host.extras import is_installed, require
 from drlctl.runtime.host.platforms import require_posix
 from drlctl.runtime.host.progress import ignore_progress
@@ -62,7 +63,7 @@ def add_model(target: str | Path, **options: Any) -> str:
 
     Args:
         target: An ONNX file, `hf://OWNER/NAME`, or `package.module:factory`.
-        **options: The command's options `name`, `data`, `unlabelled`, `example`, `weights`, `shape`
+        **options: The command's options `name`, `data`, `samples`, `example`, `weights`, `shape`
             and `variants`, and settings such as `fit`, `mean`, `std`, `colours`, `prediction_type`
             or `classes` (a list).
 
@@ -79,6 +80,9 @@ def add_model(target: str | Path, **options: Any) -> str:
         >>> drlctl.add_model("classifier.onnx", name="colours", classes=["red", "green", "blue"])
         'colours'
     """
+    if "unlabelled" in options:
+        raise InvalidConfig("the option `unlabelled` of add_model is now `samples`")
+
     given_names = list(options)
     settings = {name: options.pop(name) for name in Settings.__struct_fields__ if name in options}
     plain = msgspec.to_builtins(options | {"settings": settings}, enc_hook=os.fspath)
@@ -103,9 +107,8 @@ def up(
     Args:
         *models: The models to serve, each an ONNX file, `hf://OWNER/NAME` or a name. The default
             is the scenario's model.
-        scenario: The name of a built-in scenario, or the path of a TOML file. The default is the
-            built-in scenario that `bundle` was trained for. Without one, it is "local" if you
-            give only `models`, and "congested" otherwise.
+        scenario: The name of a built-in scenario, or the path of a TOML file. The default is
+            "local", which emulates nothing. Without `models` and `bundle`, it is "congested".
         settings: Changes to the scenario as for `--set`, such as `workload.deadline_s=300ms`.
         bundle: The folder of a trained policy to deploy.
         http: `HOST:PORT` for HTTP requests and the dashboard.
@@ -124,7 +127,8 @@ def up(
     """
     require_posix()
     trained = load_bundle(Path(bundle)) if bundle else None
-    chosen = choose_scenario(scenario, settings, list(map(str, models)), trained)
+    names = building.resolve_models(map(str, models))
+    chosen = choose_scenario(scenario, settings, names, trained)
     policies = [ModelPolicy(trained)] if trained else []
 
     with (
@@ -220,7 +224,7 @@ def evaluate(
         episodes: The number of episodes for each policy.
         profile: The model's profile, as for `train`.
         out: The folder in which the run gets its own folder. That has episodes.csv, and
-            `drlctl report` reads it.
+            `drlctl evaluate --report` reads it.
 
     Returns:
         The summary. Its `policies` maps each name to a `PolicySummary`.

@@ -20,19 +20,16 @@ from typer.core import TyperCommand, TyperGroup
 from drlctl.commands import (
     demo,
     doctor,
+    down,
     evaluate,
     fit,
     frigate,
     infer,
     init,
-    install,
     join,
     models,
-    move,
     profile,
     release,
-    remove,
-    report,
     rollback,
     serve,
     status,
@@ -41,41 +38,32 @@ from drlctl.commands import (
     train,
     up,
 )
-from drlctl.console.exit_codes import EXIT_CODES
 from drlctl.console.exit_codes import report as report_error
 from drlctl.runtime.host.signals import Terminated, raise_on_signal
 
-EPILOG = "\b\nExit codes:\n" + "\n".join(
-    f"  {code:>3}  {meaning}" for code, meaning in EXIT_CODES.items()
-)
-
 GROUPS = {
-    "Start here": (demo, doctor, install),
-    "Train": (profile, train, fit),
-    "Deploy": (
-        up,
-        init,
-        serve,
-        join,
-        token,
-        remove,
-        release,
-        rollback,
-        move,
-        status,
-        infer,
-        frigate,
-    ),
-    "Evaluate": (evaluate, report, study),
-    "Models": (models,),
+    "Start here": (up, demo, models, doctor),
+    "Deploy": (init, join, token, release, rollback, status, down),
+    "Send requests": (infer, frigate),
+    "Train and evaluate": (train, evaluate, profile, fit, study),
 }
 """Heading in `drlctl --help` -> modules of its commands."""
 RENAMED_OPTIONS = {
     "--trial": "--canary",
     "--no-trial": "--no-canary",
     "--answer": "--prediction-type",
+    "--unlabelled": "--samples",
 }
 """Options of earlier versions, and their successors."""
+NOW_ARGUMENTS = ("--model", "--scenario")
+"""Options of earlier versions that most commands now take as arguments."""
+RENAMED_COMMANDS = {
+    "install": "doctor --install EXTRA",
+    "move": "release --move SOURCE TARGET",
+    "remove": "token revoke --member NAME",
+    "report": "evaluate --report RUN",
+}
+"""Commands of earlier versions, and their successors."""
 
 
 class Commands(TyperGroup):
@@ -88,6 +76,12 @@ class Commands(TyperGroup):
             if option in RENAMED_OPTIONS:
                 ctx.fail(f"{option} is now {RENAMED_OPTIONS[option]}")
         return super().parse_args(ctx, args)
+
+    def resolve_command(self, ctx: Any, args: list[str]) -> Any:
+        """Find the command. Refuse a renamed one, and name its successor."""
+        if args[0] in RENAMED_COMMANDS and not ctx.resilient_parsing:
+            ctx.fail(f"`drlctl {args[0]}` is now `drlctl {RENAMED_COMMANDS[args[0]]}`")
+        return super().resolve_command(ctx, args)
 
     def invoke(self, ctx: Any) -> Any:
         """Run the command. `ctx` is typer's context."""
@@ -108,10 +102,18 @@ class Commands(TyperGroup):
 
 
 class Command(TyperCommand):
-    """A command that accepts `--site=FOLDER` even if --site is a flag and FOLDER an argument."""
+    """A command that names the successors of its old options.
+
+    It accepts `--site=FOLDER` even if --site is a flag and FOLDER an argument.
+    """
 
     def parse_args(self, ctx: Any, args: list[str]) -> list[str]:
         """Parse the words of the command line. `ctx` is typer's context."""
+        takes_targets = any(parameter.name in ("targets", "models") for parameter in self.params)
+        for option in (word.partition("=")[0] for word in args):
+            if takes_targets and option in NOW_ARGUMENTS:
+                ctx.fail(f"{option} is now an argument: {ctx.command_path} {option[2:].upper()}")
+
         has_site_flag = any(
             "--site" in parameter.opts and getattr(parameter, "is_flag", False)
             for parameter in self.params
@@ -153,8 +155,7 @@ def _is_usage(exc: BaseException) -> bool:
 app = typer.Typer(
     cls=Commands,
     name="drlctl",
-    help="Decide for each request where and how a neural network runs: on device, edge or cloud.",
-    epilog=EPILOG,
+    help="Serve a neural network within a latency SLO, on device, edge and cloud.",
     no_args_is_help=True,
     pretty_exceptions_enable=False,
     rich_markup_mode=None,  # rich's help takes longer to import than everything else together
@@ -165,6 +166,10 @@ for module in (module for modules in GROUPS.values() for module in modules):
         app.add_typer(module.app, name=_get_name(module))
     else:
         app.command(_get_name(module), cls=Command)(module.command)
+for command in study.app.registered_commands:
+    command.cls = Command
+# Installed systemd units, also those of version 0.3.0, start the controller with it.
+app.command("serve", cls=Command, hidden=True)(serve.command)
 
 
 def show_version(*, wanted: bool) -> None:
@@ -188,9 +193,9 @@ def options(
     allow: Annotated[
         list[str] | None,
         typer.Option(
-            metavar="NAME",
-            help="File or folder that scenario files may use although it is not"
-            " in their folder; may be repeated [default: those in $DRLCTL_ALLOW].",
+            metavar="PATH",
+            help="Let scenario files read this path outside their own folder; may be repeated"
+            " [default: $DRLCTL_ALLOW].",
         ),
     ] = None,
 ) -> None:

@@ -46,7 +46,7 @@ def load_shipped_profile(model: str) -> Profile:
     if model not in list_shipped_profiles():
         raise InvalidProfile(
             f"drlctl has no profile of model {model!r}, only of"
-            f" {', '.join(list_shipped_profiles())}; measure one with `drlctl profile --model"
+            f" {', '.join(list_shipped_profiles())}; measure one with `drlctl profile"
             f" {model}` and pass its path"
         )
     return load_profile(PROFILE_DIR / f"{model}.json")

@@ -15,6 +15,7 @@ model.
 from __future__ import annotations
 
 import math
+from operator import attrgetter
 from typing import NamedTuple
 
 from msgspec.structs import replace
@@ -23,7 +24,7 @@ from drlctl.envs.cost.model import CostModel, build_cost_model, list_allowed_dec
 from drlctl.envs.cost.predictor import Predictor
 from drlctl.envs.cost.ranges import compute_median_rate
 from drlctl.envs.observation_batch import RawState
-from drlctl.envs.scenario import Scenario, list_shipped_scenarios
+from drlctl.envs.scenario import LONGER_KEYS, Scenario, list_shipped_scenarios
 from drlctl.runtime.core.topology import TierConfig
 from drlctl.runtime.errors import InvalidConfig, InvalidDecision, InvalidProfile
 from drlctl.runtime.messages import TIERS, Tier
@@ -83,12 +84,17 @@ def stretch_to_model(scenario: Scenario, model: str, host_full_model_s: float) -
 
     That model takes `host_full_model_s` on this host without emulation. The emulated speeds hold
     for the scenario's own model. If this host needs longer for the other model than the scenario's
-    fastest emulated tier, all of the scenario's times are stretched by the same whole factor.
+    fastest emulated tier, all of the scenario's times are stretched by the same whole factor. The
+    values that the user has set stay as they are.
     """
     if model == scenario.model:
         return scenario
 
-    times_s = [scenario.topology.tier(tier).full_model_s for tier in TIERS]
+    times_s = [
+        scenario.topology.tier(tier).full_model_s
+        for tier in TIERS
+        if f"topology.{tier}.full_model_s" not in scenario.fixed_keys
+    ]
     fastest_s = min((time_s for time_s in times_s if time_s is not None), default=math.inf)
     factor = max(1, math.ceil(host_full_model_s / fastest_s))
     return scenario.replace_model(model).stretch(factor)
@@ -116,16 +122,18 @@ def describe_stretch(scenario: Scenario, chosen: Scenario) -> list[str]:
 
     The result is empty if they are not.
     """
-    factor = chosen.workload.deadline_s / scenario.workload.deadline_s
+    keys = [key for key in LONGER_KEYS if not key.startswith("topology.")]
+    factor = max(attrgetter(key)(chosen) / attrgetter(key)(scenario) for key in keys)
     if factor == 1:
         return []
 
     load = chosen.workload
+    kept = f"; not stretched: {', '.join(chosen.fixed_keys)}" if chosen.fixed_keys else ""
     return [
         (
             f"{chosen.model!r} is slower than the model that scenario {scenario.name!r} is written"
             f" for, so its times are stretched by {factor:g}: deadline {load.deadline_s:g} s,"
-            f" {load.rate_per_s:.3g} requests/s, {load.burst_rate_per_s:.3g} in bursts"
+            f" {load.rate_per_s:.3g} requests/s, {load.burst_rate_per_s:.3g} in bursts{kept}"
         )
     ]
 
@@ -232,7 +240,7 @@ def _suggest_remedy(scenario: Scenario, profile: Profile) -> str:
     if profile.of_running_nodes:
         return "measure again with `drlctl profile --site`"
     file = scenario.name if scenario.name in list_shipped_scenarios() else f"{scenario.name}.toml"
-    return f"measure a new one with `drlctl profile {file} --model {profile.model}`"
+    return f"measure a new one with `drlctl profile {profile.model} {file}`"
 
 
 def _check_measured(scenario: Scenario, profile: Profile) -> None:
@@ -309,8 +317,8 @@ def _check_deadline(scenario: Scenario, profile: Profile) -> None:
         raise InvalidConfig(
             f"no decision can meet the deadline of scenario {scenario.name!r}, {deadline_s:g} s:"
             f" with {profile.model!r} the fastest one takes {fastest_s:.3g} s on idle nodes; raise"
-            " workload.deadline_s, give the scenario faster machines or links, or use a smaller"
-            " model or variant"
+            " workload.deadline_s with --slo, give the scenario faster machines or links, or use a"
+            " smaller model or variant"
         )
 
 

@@ -38,7 +38,24 @@ from drlctl.runtime.messages.goals import NO_GOALS, DeviceGoals, Goals
 from drlctl.runtime.training.access import check_files, list_allowed_names
 from drlctl.runtime.transport.codecs import find_codec, is_for_images
 
+_Table = TypeVar("_Table", bound=Config)
+
 SCENARIO_DIR = Path(__file__).parent / "scenarios"
+
+_LOADS = ("workload", "background")
+LONGER_KEYS = (
+    *(f"topology.{tier}.full_model_s" for tier in TIERS),
+    *(f"{load}.{name}" for load in _LOADS for name in ("calm_s", "burst_s")),
+    "workload.deadline_s",
+    "workload.timeout_s",
+)
+"""The keys that `Scenario.stretch` multiplies by its factor."""
+SMALLER_KEYS = (
+    *(f"{load}.{name}" for load in _LOADS for name in ("rate_per_s", "burst_rate_per_s")),
+    "objective.latency_per_s",
+    "objective.energy_per_joule",
+)
+"""The keys that it divides by its factor."""
 
 
 class Techniques(NamedTuple):
@@ -183,8 +200,10 @@ class Scenario(Config, kw_only=True):
     model: str = "digits-cnn"
     """Model that the requests use.
 
-    The scenario's times hold for it; `--model` stretches them for a slower one.
+    A built-in scenario's times hold for it, and are stretched for a slower model.
     """
+    fixed_keys: tuple[str, ...] = ()
+    """Keys that are never stretched. drlctl lists here those that your file or options have set."""
     profile: FilePath = ""
     """Profile of the machines that the scenario is for, as `drlctl profile --site` writes it.
 
@@ -389,38 +408,36 @@ class Scenario(Config, kw_only=True):
 
         Returns:
             A scenario whose periods and deadlines are longer by this factor. Its rates, and its
-            costs per second and per joule, are smaller by it. Links stay as they are.
+            costs per second and per joule, are smaller by it. Links and the
+            `fixed_keys` stay as they are.
         """
         if factor == 1:
             return self
 
+        kept = set(self.fixed_keys)
+        if not self.workload.soft_slo:  # only then do episodes have a timeout
+            kept.add("workload.timeout_s")
+
+        def stretch_table(name: str, table: _Table) -> _Table:
+            changes = {}
+            for field, value in asdict(table).items():
+                key = f"{name}.{field}"
+                if key in kept or value is None:
+                    continue
+                if key in LONGER_KEYS:
+                    changes[field] = value * factor
+                elif key in SMALLER_KEYS:
+                    changes[field] = value / factor
+            return replace(table, **changes)
+
         topology = self.topology
-        tiers = {tier: topology.tier(tier) for tier in TIERS}
-        slower = {
-            name: replace(tier, full_model_s=tier.full_model_s * factor)
-            for name, tier in tiers.items()
-            if tier.full_model_s is not None
-        }
-
-        limits_s = {"deadline_s": self.workload.deadline_s * factor}
-        if self.workload.soft_slo:
-            limits_s["timeout_s"] = self.workload.timeout_s * factor
-        workload = _stretch_arrivals(self.workload, factor)
-        background = _stretch_arrivals(self.background, factor)
-        workload = replace(workload, **limits_s)
-
-        weights = self.objective
-        objective = replace(
-            weights,
-            latency_per_s=weights.latency_per_s / factor,
-            energy_per_joule=weights.energy_per_joule / factor,
-        )
+        tiers = {tier: stretch_table(f"topology.{tier}", topology.tier(tier)) for tier in TIERS}
         return replace(
             self,
-            topology=replace(topology, **slower),
-            workload=workload,
-            background=background,
-            objective=objective,
+            topology=replace(topology, **tiers),
+            workload=stretch_table("workload", self.workload),
+            background=stretch_table("background", self.background),
+            objective=stretch_table("objective", self.objective),
         )
 
     def replace_fit(self, job: FitJob) -> Scenario:
@@ -452,20 +469,6 @@ class Scenario(Config, kw_only=True):
 
         data = msgspec.json.encode([self.model, _select_profiled_settings(self.topology), *codecs])
         return hashlib.sha256(data).hexdigest()
-
-
-_Load = TypeVar("_Load", WorkloadConfig, BackgroundConfig)
-
-
-def _stretch_arrivals(load: _Load, factor: float) -> _Load:
-    """Return the load with rates that are lower by `factor`, and periods that are longer by it."""
-    return replace(
-        load,
-        rate_per_s=load.rate_per_s / factor,
-        burst_rate_per_s=load.burst_rate_per_s / factor,
-        calm_s=load.calm_s * factor,
-        burst_s=load.burst_s * factor,
-    )
 
 
 def _select_profiled_settings(topology: Topology) -> dict[str, Any]:
@@ -535,9 +538,12 @@ def load_scenario(
         )
 
     allowed = list_allowed_names(allow)
-    scenario = read_scenario(path)
+    own_tables = translate_renamed_keys(load_toml(path))
+    scenario = locate_files(
+        decode_scenario(extend_tables(own_tables, str(path)), str(path)), path.parent
+    )
     check_files(scenario, allowed, path)
-    return override_settings(scenario, settings)
+    return override_settings(_fix_keys(scenario, own_tables), settings)
 
 
 def override_settings(scenario: Scenario, settings: Sequence[str] | None) -> Scenario:
@@ -555,10 +561,29 @@ def override_settings(scenario: Scenario, settings: Sequence[str] | None) -> Sce
         if tables["topology"][key]:  # their number follows from them
             del tables["topology"][f"num_{key}"]
 
-    for setting in settings:
-        tables = merge_tables(tables, parse_setting(setting))
+    changes = [parse_setting(setting) for setting in settings]
+    for change in changes:
+        tables = merge_tables(tables, change)
     changed = decode_scenario(tables, f"scenario {scenario.name} with the given options")
-    return locate_files(changed, Path.cwd())
+    return locate_files(_fix_keys(changed, *changes), Path.cwd())
+
+
+def _fix_keys(scenario: Scenario, *given: dict[str, Any]) -> Scenario:
+    """Protect the values in these tables, which the user has written, from being stretched."""
+    keys = [
+        key
+        for key in (*LONGER_KEYS, *SMALLER_KEYS)
+        if key in scenario.fixed_keys or any(_has_key(tables, key) for tables in given)
+    ]
+    return replace(scenario, fixed_keys=tuple(keys))
+
+
+def _has_key(tables: dict[str, Any], key: str) -> bool:
+    """Whether the tables of a valid scenario have a dotted key."""
+    *path, name = key.split(".")
+    for table in path:
+        tables = tables.get(table, {})
+    return name in tables
 
 
 def read_scenario(path: Path) -> Scenario:

@@ -40,7 +40,7 @@ PAGES = [
 ]
 SERVERS = ("drlctl up", "drlctl init")
 SMALLER = {
-    "drlctl train --model classifier$": (
+    "drlctl train classifier$": (
         "-n 256 --set training.num_envs=8 --set queue_factors=[1,0.3,6] --set"
         " workload.num_requests=20"
     ),
@@ -48,11 +48,15 @@ SMALLER = {
     "drlctl evaluate .*--simulated": "--episodes 2 --requests 10",
     "drlctl evaluate": "--seeds 1 --requests 5",
     "drlctl release --bundle": "--no-canary",
+    "drlctl up(?!.* --http)": "--http 127.0.0.1:8000",
     "drlctl fit": "--rounds 1",
     "drlctl study techniques": "--seeds 1 --requests 3",
     "python examples/train_sb3": "--timesteps 640 --num-envs 8",
 }
-"""The beginning of a command -> the options that make it quick. The first match counts."""
+"""The beginning of a command -> the options that make it quick, or give it a free port.
+
+The first match counts.
+"""
 
 
 class Reader:

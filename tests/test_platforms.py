@@ -186,7 +186,7 @@ def test_the_client_gets_a_response(python: Python, digits_model: Path) -> None:
             "--address",
             nodes.device_address,
             "--deadline",
-            "60",
+            "60s",
             "--json",
         )
     assert '"ok"' in done.stdout

@@ -180,7 +180,7 @@ def test_model_selection(run: Run, tmp_path: Path, monkeypatch: pytest.MonkeyPat
         ignore_progress,
     )
     small, cascade = run(
-        "study techniques --model MODEL --set 'lossy.always=[\"small\"]'",
+        "study techniques MODEL --set 'lossy.always=[\"small\"]'",
         "tiny.toml --seeds 5 --requests 15",
     )
     assert small["on"]["accuracy"] == cascade["off"]["accuracy"] < cascade["on"]["accuracy"] == 1
@@ -201,7 +201,7 @@ def test_video(
     added = run_here("models", "add", str(write_detector(tmp_path)), *options, cwd=tmp_path)
     assert added.returncode == 0, added.stderr
     draw_frames(tmp_path / "FRAMES")
-    golden, fixed, _ = run("study video FRAMES --model DETECTOR", "")["rows"]
+    golden, fixed, _ = run("study video FRAMES DETECTOR", "")["rows"]
     assert (fixed["settings"], fixed["accuracy"]) == (["DETECTOR at 16x16, 1 in 2"], 1)
     assert 0 < fixed["cost"]["uplink_bytes"] < golden["cost"]["uplink_bytes"] / 2
 
@@ -228,7 +228,7 @@ def test_on_a_site(run: Run, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) ->
         Context() as context,
         Session(context, nodes.device_address) as device,
     ):
-        patient = "--deadline 30"
+        patient = "--deadline 30s"
         assert (
             run("infer examples/seven.png --decision 'fp32 x2 d7-e7'", patient)["computed_on"]
             == "device"
@@ -245,7 +245,7 @@ def test_on_a_site(run: Run, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) ->
             run("infer examples/seven.png --decision 'fp32 x2 d0-e3'", patient)["computed_on"]
             == "edge+cloud"
         )
-        run("move hall yard", "")
+        run("release --move hall yard", "")
         assert [edge.address for edge in device.status().edges if edge.state == "in use"] == [
             nodes.addresses["yard"]
         ]

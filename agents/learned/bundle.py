@@ -197,7 +197,7 @@ class Bundle(msgspec.Struct, frozen=True, kw_only=True):
         if not trained.fits_version(version):
             raise InvalidBundle(
                 f"the bundle was trained for version {trained.model_version} of {trained.model!r},"
-                f" got version {version}; train a bundle with `drlctl train --model"
+                f" got version {version}; train a bundle with `drlctl train"
                 f" {trained.model}`, or add the folder of that version with `drlctl models add"
                 " FOLDER`"
             )

@@ -164,7 +164,7 @@ def add_model(model: Model, inputs: Path, folder: Path) -> list[int]:
             model.find_target(),
             "--name",
             model.name,
-            "--unlabelled",
+            "--samples",
             str(sample),
             "--json",
             *options,

@@ -437,7 +437,7 @@ def measure(model: Model, work: Path, inputs: Path) -> str:
         target,
         "--name",
         model.name,
-        "--unlabelled",
+        "--samples",
         data,
         "--variants",
         "fp32",

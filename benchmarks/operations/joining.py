@@ -139,9 +139,9 @@ def story(hosts: Hosts, work: Path, model: Path, folder: Path) -> None:
         print("".join(f"  | {line}\n" for line in text.splitlines()) + f"  exit code {code}")
 
     print(
-        hosts.run("edge", "models", "add", model, "--name", "classifier", "--unlabelled", folder)[
-            1
-        ][-300:]
+        hosts.run("edge", "models", "add", model, "--name", "classifier", "--samples", folder)[1][
+            -300:
+        ]
     )
     init = hosts.start("edge", "init", "classifier", "--name", "box")
     tokens = tokens_of(init)
@@ -173,7 +173,7 @@ def story(hosts: Hosts, work: Path, model: Path, folder: Path) -> None:
     tally(images)
 
     print("\nThe device is removed:")
-    hosts.run("edge", "remove", "pi")
+    hosts.run("edge", "token", "revoke", "--member", "pi")
     until("it says so", lambda: "was removed" in hosts.log("device"))
     until("it computes alone", lambda: not is_offloaded())
     tally(images)

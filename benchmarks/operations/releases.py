@@ -96,7 +96,7 @@ class Version:
         onnx.save(model, path)
         np.savez(folder / "inputs.npz", a0=inputs)
         add = (
-            f"models add {path} --name net --prediction-type tensors --unlabelled"
+            f"models add {path} --name net --prediction-type tensors --samples"
             f" {folder / 'inputs.npz'} --json"
         )
         self.folder = Path(json.loads(drlctl(add, folder / "builder").stdout)["directory"])

@@ -119,13 +119,13 @@ def change_members(site: Site, number: int) -> None:
             site.start_node("device")
             time_until(lambda: ask_edge(site))
             joined_at_s = time.monotonic()
-            assert site.drlctl("edge", "remove", "device").wait() == 0
+            assert site.drlctl("edge", "token", "revoke", "--member", "device").wait() == 0
             print(
                 f"{number} members: {joined_at_s - began_at_s:.1f} s from `join` to a response of"
                 " the edge;",
                 end=" ",
             )
-            print(f"`remove` is confirmed after {time.monotonic() - joined_at_s:.1f} s")
+            print(f"the removal is confirmed after {time.monotonic() - joined_at_s:.1f} s")
             assert not ask_edge(site)
             site.kill("device")
             shutil.rmtree(site.work / "device")

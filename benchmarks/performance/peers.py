@@ -159,7 +159,7 @@ def _servers(name: str, python: str, port: int, model_dir: str) -> list[tuple[st
 def add_model(model: Path, images: Path) -> str:
     """The folder of the model, with the preprocessing of the other rows."""
     options = (
-        "--unlabelled",
+        "--samples",
         str(images),
         "--variants",
         "fp32",

@@ -71,7 +71,7 @@ class Site:
             Path.read_bytes, itertools.cycle(random.Random(0).sample(files, len(files)))
         )
         if "net" not in self.run("models", "list").split():
-            print(self.run("models", "add", model, "--name", "net", "--unlabelled", folder))
+            print(self.run("models", "add", model, "--name", "net", "--samples", folder))
 
         server = machines.start(
             "first",

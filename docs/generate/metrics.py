@@ -21,7 +21,7 @@ JOB_QUANTITIES = {
 """Term of the training job -> its quantity, which is a function and has no docstring."""
 
 METRICS_TEXT = """\
-`drlctl evaluate`, `report` and `demo` compute these metrics for each policy. Tables use the units
+`drlctl evaluate` and `demo` compute these metrics for each policy. Tables use the units
 below. `summary.json` in the folder of a run has the metrics under their keys, in SI units. A
 latency percentile among the SLO misses is `null` there.
 

@@ -9,14 +9,18 @@ from typing import Annotated
 import typer
 
 from drlctl.commands.options import (
+    DegradeOption,
     JsonOption,
-    ModelOption,
     NameOption,
     OutOption,
+    SamplesOption,
     SeedOption,
     SetOption,
+    SloOption,
+    list_goal_settings,
 )
-from drlctl.console.completion import complete_scenario
+from drlctl.commands.targets import prepare_targets
+from drlctl.console.completion import complete_target
 from drlctl.console.output import note, print_json
 
 NO_PRIVACY_LIMIT = "workload.max_similarity=1"
@@ -29,14 +33,20 @@ FOR_OTHER_MODELS = ("job.num_recordings=2", "evaluation.num_requests=60")
 
 
 def command(
-    scenario: Annotated[
-        str,
-        typer.Option(
-            help="A shipped scenario, or the path of a .toml file.",
-            autocompletion=complete_scenario,
+    targets: Annotated[
+        list[str] | None,
+        typer.Argument(
+            metavar="[MODEL] [SCENARIO]",
+            help=(
+                "A model (ONNX file, hf://OWNER/NAME or name) and a scenario (built-in name or"
+                " .toml file), in any order [default: the scenario demo, with its own model]."
+            ),
+            autocompletion=complete_target,
         ),
-    ] = "demo",
-    model: ModelOption = "",
+    ] = None,
+    slo: SloOption = "",
+    degrade: DegradeOption = None,
+    samples: SamplesOption = "",
     settings: SetOption = None,
     quick: Annotated[
         bool,
@@ -52,8 +62,8 @@ def command(
     PPO learns from random weights, and is compared with the baselines in the simulator. Then it
     runs on live nodes beside the best baseline, through calm, a load spike, a shrinking link and an
     outage. The default scenario is an illustration with 8x8 digits. For your own network and
-    images, run `drlctl models add net.onnx --unlabelled IMAGES`, and then give `--model net`. Exit
-    code 1 if a live episode failed.
+    images, run `drlctl demo net.onnx --samples IMAGES`. The exit code is 1 if
+    a live episode failed.
     """
     from drlctl.envs.scenario import load_scenario
     from drlctl.experiments.output.report import Report, Section, Text
@@ -63,6 +73,9 @@ def command(
     from drlctl.runtime.host.extras import require
     from drlctl.runtime.host.platforms import require_posix
 
+    settings = [*(settings or ()), *list_goal_settings(slo, degrade=degrade)]
+    given = prepare_targets(targets, samples, degrade=degrade)
+    model, scenario = given.model, given.scenario or "demo"
     chosen = load_scenario(scenario, settings=settings)
     if scenario == "demo":
         settings = [NO_PRIVACY_LIMIT, *(settings or ())]

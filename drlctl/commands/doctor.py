@@ -2,18 +2,42 @@
 
 from __future__ import annotations
 
+import subprocess
+from typing import Annotated
+
 import typer
 
 from drlctl.commands.options import JsonOption
 from drlctl.console.output import print_json, print_table, print_text
+from drlctl.runtime.host.extras import make_install_command
 
 
-def command(as_json: JsonOption = False) -> None:
-    """Check whether this machine can run drlctl.
+def command(
+    extras: Annotated[
+        list[str] | None,
+        typer.Argument(
+            metavar="[EXTRA]...",
+            help="With --install: optional features, such as hub or video [default: the required"
+            " packages].",
+        ),
+    ] = None,
+    install: Annotated[
+        bool, typer.Option("--install", help="Install the packages of each EXTRA, with pip or uv.")
+    ] = False,
+    as_json: JsonOption = False,
+) -> None:
+    """Check this installation, or add optional features.
 
-    Checks packages, CPUs, memory, the loopback interface, the cache, models and scenarios. Exit
-    code 1 if an essential check fails.
+    It checks packages, CPUs, memory, the loopback interface, the cache, models and scenarios. The
+    exit code is 1 if an essential check fails.
     """
+    if install and as_json:
+        raise typer.BadParameter("--install prints no JSON; leave out --json")
+    if install:
+        raise typer.Exit(subprocess.call(make_install_command(*extras or [""])))
+    if extras:
+        raise typer.BadParameter(f"to install {' '.join(extras)}, add --install")
+
     from drlctl.workflows.doctor import examine, is_fit
 
     checks = examine()

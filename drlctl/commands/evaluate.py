@@ -19,18 +19,23 @@ from typing import TYPE_CHECKING, Annotated, Any, NamedTuple, NoReturn
 import typer
 
 from drlctl.commands.options import (
+    DegradeOption,
     JsonOption,
-    ModelOption,
     NameOption,
     OutOption,
     ProfileOption,
     RayOption,
+    SamplesOption,
     SetOption,
+    SloOption,
     WideOption,
+    find_given_options,
+    list_goal_settings,
 )
 from drlctl.commands.report import show_run
 from drlctl.commands.site_scenario import measure_site
-from drlctl.console.completion import complete_bundle, complete_policy, complete_scenario
+from drlctl.commands.targets import prepare_targets
+from drlctl.console.completion import complete_bundle, complete_policy, complete_target
 from drlctl.console.output import ProgressLine, note, show
 
 if TYPE_CHECKING:
@@ -81,18 +86,23 @@ class _Options(NamedTuple):
 
 
 def command(
-    scenario: Annotated[
+    context: typer.Context,
+    targets: Annotated[
         list[str] | None,
         typer.Argument(
+            metavar="[MODEL] [SCENARIO]...",
             help=(
-                "A shipped scenario, or the path of a .toml file; several with --simulated"
-                " [default: the scenario that is kept with the bundle, else congested]. With"
-                " --site, the site's folder."
+                "A model (ONNX file, hf://OWNER/NAME or name) and a scenario (built-in name or"
+                " .toml file), in any order; --simulated takes several scenarios. With --site, a"
+                " site's folder takes the place of the scenario [default: the bundle's model, and"
+                " the scenario saved with it or congested]."
             ),
-            autocompletion=complete_scenario,
+            autocompletion=complete_target,
         ),
     ] = None,
-    model: ModelOption = "",
+    slo: SloOption = "",
+    degrade: DegradeOption = None,
+    samples: SamplesOption = "",
     settings: SetOption = None,
     profile: ProfileOption = None,
     bundle: Annotated[
@@ -100,7 +110,7 @@ def command(
         typer.Option(
             "--bundle",
             help=(
-                "Trained policy, as `drlctl train` writes it; may be repeated with --simulated,"
+                "Folder of a policy from `drlctl train`; may be repeated with --simulated,"
                 " where bundles that differ only in their training seed are one policy [default:"
                 " none]."
             ),
@@ -175,6 +185,16 @@ def command(
         int | None,
         typer.Option(min=1, help="Requests per seed and policy [default: the scenario's]."),
     ] = None,
+    report: Annotated[
+        Path | None,
+        typer.Option(
+            metavar="RUN",
+            help=(
+                "Run nothing, but show the results in this folder again and rewrite its report. It"
+                " may also come from `demo`, `study` or `fit` [default: none]."
+            ),
+        ),
+    ] = None,
     out: OutOption = Path("runs"),
     name: NameOption = None,
     wide: WideOption = False,
@@ -188,13 +208,20 @@ def command(
     short episodes, unless you choose others. With --simulated, all policies run in the same
     simulator: the compiled one if it can run them all, else the slower event-driven one.
 
-    With --site, the released policy or --bundle meets the heuristics on the site's recorded
-    traffic. Unless you give --simulated, it then runs on the site's devices, as do the best
-    heuristic, each tier alone, and each --policy. Applications go on being served.
+    With --site, the released policy or --bundle is compared with the heuristics on the site's
+    recorded traffic. Unless you give --simulated, it then runs on the site's devices, as do the
+    best heuristic, each tier alone, and each --policy. The site keeps serving meanwhile.
     """
+    if report is not None:
+        _show_again(report, find_given_options(context), wide=wide, as_json=as_json)
+        return
+
+    settings = [*(settings or ()), *list_goal_settings(slo, degrade=degrade)]
+    given = prepare_targets(targets, samples, degrade=degrade, site=site, has_many_scenarios=True)
+    model = given.model
     bundles = bundle or []
     names, own = _split_trainings(policy or [])
-    scenarios = scenario or [_find_scenario(bundles)]
+    scenarios = given.scenarios or [_find_scenario(bundles)]
     options = _Options(
         model=model,
         settings=settings,
@@ -228,7 +255,7 @@ def command(
 
     # `_compare_on_site` and `_compare_live` end the command.
     if site:
-        _compare_on_site(scenario[0] if scenario else "", options)
+        _compare_on_site(given.scenario, options)
     chosen = [load_scenario(each, settings=settings) for each in scenarios]
     if not simulated:
         _compare_live(chosen[0], options)
@@ -238,6 +265,15 @@ def command(
         _run_sweep(chosen, options)
     else:
         _compare_simulated(chosen, options)
+
+
+def _show_again(run: Path, given: set[str], *, wide: bool, as_json: bool) -> None:
+    """Show an earlier run. Raises a usage error if the `given` parameters ask for a new one."""
+    from drlctl.experiments.results.runs import open_run
+
+    if given - {"report", "wide", "as_json"}:
+        raise typer.BadParameter("it takes only --wide and --json", param_hint="--report")
+    show_run(open_run(run), wide=wide, as_json=as_json)
 
 
 def _check_options(options: _Options, num_scenarios: int, *, site: bool) -> None:

@@ -38,7 +38,8 @@ from drlctl.commands.options import (
     read_classes,
 )
 from drlctl.commands.report import show_run
-from drlctl.console.completion import complete_model, complete_scenario
+from drlctl.commands.targets import split_targets
+from drlctl.console.completion import complete_target
 from drlctl.console.output import ProgressLine, note, show
 
 if TYPE_CHECKING:
@@ -51,27 +52,19 @@ if TYPE_CHECKING:
 
 def command(
     context: typer.Context,
-    scenario: Annotated[
-        str,
+    targets: Annotated[
+        list[str] | None,
         typer.Argument(
+            metavar="[MODEL] [SCENARIO]",
             help=(
-                "A built-in scenario, or the path of a .toml file [default: this host's site;"
-                " without one, calm]."
+                "The name of a PyTorch model to train, and a scenario (built-in name or .toml"
+                " file), in any order [default: this host's site and its model; without a site,"
+                " the scenario calm]."
             ),
             show_default=False,
-            autocompletion=complete_scenario,
+            autocompletion=complete_target,
         ),
-    ] = "",
-    model: Annotated[
-        str,
-        typer.Option(
-            help=(
-                "PyTorch model to train, as `drlctl models list` names it [default: the site's or"
-                " the scenario's]."
-            ),
-            autocompletion=complete_model,
-        ),
-    ] = "",
+    ] = None,
     head: Annotated[
         bool, typer.Option("--head", help="Train only the classification head.")
     ] = False,
@@ -137,7 +130,7 @@ def command(
     epochs: Annotated[
         int | None,
         typer.Option(
-            min=1, help="Local epochs per round, instead of --tau [default: with --model, 1]."
+            min=1, help="Local epochs per round, instead of --tau [default: with MODEL, 1]."
         ),
     ] = None,
     tau: TauOption = "",
@@ -146,7 +139,7 @@ def command(
         typer.Option(
             min=1e-12,
             help=(
-                "Learning rate [default: with --model 0.001, or 0.01 for sgd; else the scenario's]."
+                "Learning rate [default: with MODEL 0.001, or 0.01 for sgd; else the scenario's]."
             ),
         ),
     ] = None,
@@ -174,7 +167,7 @@ def command(
     wide: WideOption = False,
     as_json: JsonOption = False,
 ) -> None:
-    """Train a neural network on the nodes' data.
+    """Train a model on the devices' own data (federated learning).
 
     On the first machine of a site, or beside `drlctl up`, the devices train its model while they
     serve. The site's [fit] has the settings. Each device trains on its own data, and measures
@@ -194,7 +187,10 @@ def command(
     from drlctl.site.folder import find_site_dir
     from drlctl.workflows.jobs import fitting, machines
 
-    given = find_given_options(context)
+    named = split_targets(targets)
+    model, scenario = named.model, named.scenario
+    given = find_given_options(context) - {"targets"}
+    given |= {name for name, value in (("model", model), ("scenario", scenario)) if value}
     refuse_between(given)
     site = site or find_site_dir()
     if release:
@@ -260,7 +256,7 @@ def _check_release(site: Path, *, build: bool) -> None:
 def _is_site_meant(site: Path, model: str, given: Collection[str]) -> bool:
     """Whether a command without a scenario and --clients trains on the machines of a site.
 
-    It does if it has --model, --site or --client, or if there is a site. Otherwise it starts nodes
+    It does if it has a model, --site or --client, or if there is a site. Otherwise it starts nodes
     on this host.
     """
     from drlctl.site.members import has_members
@@ -307,7 +303,7 @@ def _plan_local_job(name: str, model: str, settings: Sequence[str], *, release: 
 
     scenario = load_job_scenario(name or "calm", settings)
     if release and not scenario.fit.model:
-        raise typer.BadParameter("it needs --model", param_hint="--release")
+        raise typer.BadParameter("name the model to train", param_hint="--release")
     return scenario
 
 

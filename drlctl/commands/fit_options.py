@@ -181,7 +181,7 @@ def _read_values(settings: Sequence[str]) -> dict[str, str]:
 
 
 def make_model_defaults(settings: Sequence[str]) -> list[str]:
-    """The default settings for --model without a scenario.
+    """The default settings for a model without a scenario.
 
     They are AdamW and one epoch per round, unless `settings` conflict with that.
     """
@@ -362,5 +362,5 @@ def _list_keys(settings: Sequence[str]) -> list[str]:
 
 
 def _spell_options(names: Collection[str]) -> list[str]:
-    irregular = {"scenario": "SCENARIO", "settings": "--set"}
+    irregular = {"model": "MODEL", "scenario": "SCENARIO", "settings": "--set"}
     return [irregular.get(name, f"--{name}".replace("_", "-")) for name in sorted(names)]

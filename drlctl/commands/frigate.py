@@ -7,8 +7,16 @@ from typing import Annotated
 
 import typer
 
-from drlctl.commands.options import DeviceOption, ExactOption, MaxSimilarityOption, TenantOption
+from drlctl.commands.options import (
+    DeviceOption,
+    ExactOption,
+    MaxSimilarityOption,
+    TenantOption,
+    parse_duration_s,
+)
 from drlctl.console.output import print_line
+
+SHORTEST_TIMEOUT_S, LONGEST_TIMEOUT_S = 0.01, 9.0
 
 
 def command(
@@ -26,15 +34,12 @@ def command(
         ),
     ] = "",
     timeout: Annotated[
-        float,
+        str,
         typer.Option(
-            min=0.01,
-            max=9.0,
-            help=(
-                "Frigate's `request_timeout_ms`, in seconds. Every frame gets a response within it."
-            ),
+            metavar="TIME",
+            help="Frigate's `request_timeout_ms`. Every frame gets a response within this time.",
         ),
-    ] = 0.2,
+    ] = "200ms",
     tenant: TenantOption = "",
     max_similarity: MaxSimilarityOption = 1.0,
     exact: ExactOption = False,
@@ -62,11 +67,16 @@ def command(
     from drlctl.runtime.host.logs import configure
     from drlctl.runtime.host.signals import stop_on_signals
 
+    # The services of version 0.3.0 give seconds without a unit.
+    timeout_s = parse_duration_s("--timeout", f"{timeout}s" if timeout[-1:].isdigit() else timeout)
+    if not SHORTEST_TIMEOUT_S <= timeout_s <= LONGEST_TIMEOUT_S:
+        raise typer.BadParameter(f"--timeout must be between 10ms and 9s, got {timeout_s:g}s")
+
     configure()
     config = FrigateConfig(
         listen=listen,
         model=model,
-        timeout_s=timeout,
+        timeout_s=timeout_s,
         tenant=tenant,
         max_similarity=max_similarity,
         exact=exact,

@@ -19,6 +19,7 @@ from drlctl.commands.options import (
     JsonOption,
     MaxSimilarityOption,
     TenantOption,
+    parse_duration_s,
 )
 from drlctl.console.output import (
     ProgressLine,
@@ -78,13 +79,12 @@ def command(
         ),
     ] = "",
     deadline: Annotated[
-        float | None,
+        str,
         typer.Option(
-            min=0.001,
-            show_default=False,
-            help="Hard deadline in seconds [default: the site's latency SLO and timeout].",
+            metavar="TIME",
+            help="Hard deadline, such as 300ms [default: the site's latency SLO and timeout].",
         ),
-    ] = None,
+    ] = "",
     index: Annotated[
         int, typer.Option(min=0, help="Index of the example in an .npz file, from 0.")
     ] = 0,
@@ -148,7 +148,7 @@ def command(
         tenant=tenant,
         max_similarity=max_similarity,
         decision=decision,
-        deadline_s=deadline,
+        deadline_s=parse_duration_s("--deadline", deadline) if deadline else None,
         index=index,
         ink=ink,
         exact=exact,

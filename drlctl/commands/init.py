@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
+from contextlib import ExitStack
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Literal
 
@@ -23,6 +24,7 @@ from drlctl.commands.options import (
     MachineNameOption,
     OnTimeOption,
     ProviderOption,
+    SamplesOption,
     ServiceOption,
     SiteOption,
     SloOption,
@@ -30,11 +32,13 @@ from drlctl.commands.options import (
     list_goal_settings,
     read_backend,
 )
+from drlctl.commands.targets import prepare_change
 from drlctl.commands.token import VALID_HOURS, print_join_line
-from drlctl.console.completion import complete_model
+from drlctl.console.completion import complete_target
 from drlctl.console.output import ProgressLine, note, print_text
 
 if TYPE_CHECKING:
+    from drlctl.operate.founding import Change
     from drlctl.operate.services import Unit
     from drlctl.runtime.inference.providers import BackendConfig
     from drlctl.runtime.messages import Tier
@@ -47,8 +51,8 @@ NEEDED: dict[str, tuple[Tier, ...]] = {
 }
 """Tier of the first machine -> the tiers for which it prints tokens."""
 OTHER_PORTS = (
-    "If a port is in use: --listen and --http choose those of the controller, --node-listen and"
-    " --node-http those of the node"
+    "If a port is in use, choose another: --listen and --http for the controller, --node-listen and"
+    " --node-http for the node"
 )
 
 
@@ -58,12 +62,12 @@ def command(
         typer.Argument(
             metavar="[MODEL]... [SCENARIO]",
             help=(
-                "Models of the first release: ONNX files, hf://OWNER/NAME or names; and a scenario"
-                " that configures the site: a .toml file or a built-in one [default: the"
-                " scenario's models; local]."
+                "Models to serve (ONNX files, hf://OWNER/NAME or names), and a scenario with the"
+                " site's settings (built-in name or .toml file) [default: the scenario local, which"
+                " emulates nothing]."
             ),
             show_default=False,
-            autocompletion=complete_model,
+            autocompletion=complete_target,
         ),
     ] = None,
     service: ServiceOption = False,
@@ -83,6 +87,7 @@ def command(
     traffic: TrafficOption = "",
     energy: EnergyOption = "",
     degrade: DegradeOption = None,
+    samples: SamplesOption = "",
     settings: Annotated[
         list[str] | None,
         typer.Option(
@@ -110,11 +115,11 @@ def command(
     policies: AllowPolicyOption = None,
     site: SiteOption = None,
 ) -> None:
-    """Start a site: the controller and a node on this machine.
+    """Start a site for several machines, with its controller on this one.
 
-    It prints the join commands for other machines, and runs until Ctrl-C. The site's whole state is
-    one folder, which also keeps the options. So `drlctl init` alone restarts the site, also from a
-    copy of that folder on another host.
+    It prints the command with which other machines join, and runs until Ctrl-C or `drlctl down`.
+    The site and these options are stored in one folder. So `drlctl init` alone restarts the site,
+    even from a copy of that folder on another host.
     """
     from drlctl.operate import services
     from drlctl.runtime.errors import SystemFailure
@@ -159,7 +164,8 @@ def command(
         from drlctl.site.machine import choose_machine_name
 
         own_name = choose_machine_name(name)
-        _write_site(folder, models, settings, bundle, listen=listen, http=http, hosts=address)
+        change = prepare_change(folder, founding.read_change(models or (), settings), samples)
+        _write_site(folder, change, bundle, listen=listen, http=http, hosts=address)
 
         options = _make_node_options(node_listen, node_http, provider, servers, allowed)
         units.append(services.make_controller_unit(folder))
@@ -183,8 +189,7 @@ def command(
 
 def _write_site(
     folder: Path,
-    models: list[str] | None,
-    settings: Sequence[str],
+    change: Change,
     bundle: Path | None,
     *,
     listen: str,
@@ -195,18 +200,14 @@ def _write_site(
 
     Args:
         folder: The site's folder.
-        models: The command's arguments, which are models and perhaps a scenario.
-        settings: The changes to the site configuration, as KEY=VALUE.
+        change: The models, the scenario and the settings.
         bundle: The trained policy to release.
         listen: The controller's address for its nodes.
         http: The HOST:PORT of the dashboard.
         hosts: The names or addresses under which other machines reach this one.
     """
     from drlctl.operate import founding
-    from drlctl.workflows.modelling.building import resolve_models
 
-    change = founding.read_change(models or (), settings)
-    change = change._replace(models=resolve_models(change.models))
     with ProgressLine() as progress:
         release = founding.plan_release(folder, change, bundle, progress, note)
 
@@ -243,9 +244,15 @@ def _start(
     In the foreground, the unit `first` starts before `prepare` is called.
     """
     from drlctl.operate.services import run_units
+    from drlctl.operate.stopping import mark_running
+
+    def on_ready() -> None:
+        stack.enter_context(mark_running(folder))
+        _print_ready(folder, "until Ctrl-C")
 
     if not as_service:
-        run_units(prepare, lambda: _print_ready(folder, "until Ctrl-C"), first)
+        with ExitStack() as stack:
+            run_units(prepare, on_ready, first)
         note("stopped")
         return
 
@@ -269,9 +276,9 @@ def _print_ready(folder: Path, how: str, options: str = "") -> None:
     from drlctl.site.site_config import read_site_scenario
 
     members = read_members(folder)
-    print_text(f"The site runs, {how}. Its state is in {folder}")
+    print_text(f"The site is running {how}. Its state is in {folder}")
     note(*read_site_scenario(folder).topology.describe_emulation())
-    print_text("Settings: `drlctl release --describe` prints them")
+    print_text("To see its settings, run `drlctl release --describe`")
     print_text(
         f"Dashboard: {format_page_address(members)} (any user name; the password is in"
         f" {folder / 'keys' / 'http.token'})"
@@ -285,6 +292,6 @@ def _print_ready(folder: Path, how: str, options: str = "") -> None:
         print_join_line(issue_token(folder, tier, VALID_HOURS * 3600)[0] + options)
     print_text()
     print_text(
-        "`drlctl token new` prints the join command for another machine, and `drlctl status` lists"
-        " all."
+        "To add more machines, run `drlctl token new`. Once a device has joined, `drlctl status`"
+        " shows whether it can meet the SLO."
     )

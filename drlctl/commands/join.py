@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import contextlib
 import re
+import threading
+from collections.abc import Iterator
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated
 
@@ -38,8 +40,8 @@ def command(
         typer.Argument(
             envvar="DRLCTL_TOKEN",
             help=(
-                "As `drlctl init` or `drlctl token new` prints it [default: none; a machine that"
-                " has joined needs none]."
+                "Token from `drlctl init` or `drlctl token new`. You need it only the first time"
+                " [default: none]."
             ),
             show_default=False,
         ),
@@ -116,14 +118,16 @@ def command(
 ) -> None:
     """Join this machine to a site, and run its node.
 
-    The machine creates a key, and gets its settings, the keys of its peers, the models and the
-    policy from the controller. It keeps them and its options, so later `drlctl join` alone starts
-    it, even while the controller is down. A device needs no inbound port.
+    The machine creates a key, and downloads the models, the policy and its settings from the
+    controller. A device then prints whether it can meet the SLO. It needs no inbound port.
+
+    Everything is stored, so `drlctl join` alone starts the node again, even while the controller is
+    down.
 
     With a client or trainer token, it only creates your key, and exits.
 
-    With --data, a device trains on these data in the jobs that a trainer of the site has signed.
-    `--data ''` ends that.
+    With --data, a device takes part in the training jobs that one of the site's trainers has
+    signed. `--data ''` turns that off.
     """
     import_for_good("drlctl.operate.joined_node")
     from drlctl.operate import services
@@ -165,11 +169,46 @@ def command(
         if machine.is_person:
             return
         if not service:  # the usual case: run the node here, until it is stopped
-            raise typer.Exit(run_machine(folder, machine, exit_with_parent=exit_with_parent))
+            beside = contextlib.nullcontext() if exit_with_parent else _attend(folder, machine)
+            raise typer.Exit(
+                run_machine(folder, machine, beside, exit_with_parent=exit_with_parent)
+            )
 
     if service:
         install([services.make_node_unit(folder)], starts=not image)
-        note("drlctl-node.service runs it at each boot")
+        note("installed drlctl-node.service, which starts at each boot; `drlctl down` stops it")
+    if not image:
+        _print_verdict(folder, machine)
+
+
+@contextlib.contextmanager
+def _attend(folder: Path, machine: Machine) -> Iterator[None]:
+    """Let `drlctl down` find the node of this process, and print its verdict once it has one."""
+    from drlctl.operate.stopping import mark_running
+
+    stop = threading.Event()
+    thread = threading.Thread(target=_print_verdict, args=(folder, machine, stop))
+    with mark_running(folder):
+        thread.start()
+        try:
+            yield
+        finally:
+            stop.set()
+            thread.join()
+
+
+def _print_verdict(folder: Path, machine: Machine, stop: threading.Event | None = None) -> None:
+    """Print whether a device can meet the SLO. With `stop`, first wait for its node to start."""
+    if machine.membership.tier != "device":
+        return
+
+    from drlctl.operate.status import wait_for_verdicts
+    from drlctl.runtime.transport.sockets import parse_port
+    from drlctl.site.local_nodes import format_node_address
+
+    if parse_port(machine.listen):  # a node on a random port cannot be found
+        address = format_node_address(folder, machine)
+        note(*wait_for_verdicts(address, str(folder / "keys"), needs_server=True, stop=stop))
 
 
 def _check_platform(token: str) -> None:
@@ -210,8 +249,8 @@ def _prepare_image(folder: Path, arguments: FirstBoot) -> None:
 
     save_first_boot(folder, arguments)
     note(
-        "each copy joins when its service or `drlctl join` next starts; switch this machine"
-        " off, and copy its card"
+        "you can now shut this machine down and clone its disk; each clone joins when its service"
+        " or `drlctl join` starts"
     )
 
 
@@ -257,13 +296,13 @@ def _enrol(folder: Path, given: FirstBoot, *, needs_node: bool) -> Machine:
     with contextlib.suppress(OSError):
         (folder / FIRST_BOOT_NAME).unlink()
     note(
-        f"this machine is the site's {machine.membership.tier} {machine.membership.name}; its"
-        f" controller is at {machine.controller_host}"
+        f"joined as the {machine.membership.tier} {machine.membership.name}; the controller is at"
+        f" {machine.controller_host}"
     )
     if pages is not None and machine.membership.tier == "device":
         scheme = "https" if pages.keys else "http"
         note(
-            "when it has loaded its models, it takes requests at"
+            "once the models are loaded, send requests to"
             f" {scheme}://{pages.address}/v2/models/NAME/infer"
         )
     return machine

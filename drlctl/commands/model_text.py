@@ -70,9 +70,9 @@ def print_added(built: Built, *, wide: bool) -> None:
         f"to deploy it: drlctl init {built.name}, or drlctl release {built.name} if you have a site"
     )
     if is_installed("train"):
-        print_text(f"next: drlctl train --model {built.name}")
+        print_text(f"next: drlctl train {built.name}")
     else:
-        print_text(f"next: drlctl up --model {built.name}; training a policy needs the extra train")
+        print_text(f"next: drlctl up {built.name}")
 
 
 def _print_inputs_and_settings(built: Built, *, wide: bool) -> None:

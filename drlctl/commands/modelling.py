@@ -9,6 +9,7 @@ import typer
 
 from drlctl.commands.options import (
     JsonOption,
+    SamplesOption,
     WideOption,
     find_given_options,
     read_classes,
@@ -101,16 +102,7 @@ def add_command(
             )
         ),
     ] = "",
-    unlabelled: Annotated[
-        str,
-        typer.Option(
-            help=(
-                "Unlabelled data: a folder of images or WAV files, a .txt file with one text on"
-                " each line, or arrays in an .npz file. Lossy optimisations are tested on them"
-                " [default: none]."
-            )
-        ),
-    ] = "",
+    samples: SamplesOption = "",
     example: Annotated[
         str,
         typer.Option(
@@ -263,7 +255,7 @@ def add_command(
         name=name,
         weights=weights,
         data=data,
-        unlabelled=unlabelled,
+        samples=samples,
         example=example,
         settings=settings,
         has_exits=exits,

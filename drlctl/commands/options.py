@@ -3,26 +3,19 @@
 from __future__ import annotations
 
 import shlex
+import string
 from collections.abc import Iterable, Sequence
+from fractions import Fraction
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated
 
 import typer
 
-from drlctl.console.completion import complete_bundle, complete_model, complete_scenario
+from drlctl.console.completion import complete_bundle, complete_scenario, complete_target
 from drlctl.runtime.errors import InvalidConfig
 
 if TYPE_CHECKING:
     from drlctl.runtime.inference.providers import BackendConfig
-
-
-def _resolve_model(context: typer.Context, target: str) -> str:
-    """Turn the value of --model into a model's name, except during shell completion."""
-    if not target or context.resilient_parsing:
-        return target
-    from drlctl.workflows.modelling.building import resolve_model
-
-    return resolve_model(target)
 
 
 ScenarioArgument = Annotated[
@@ -33,20 +26,20 @@ ScenarioArgument = Annotated[
         autocompletion=complete_scenario,
     ),
 ]
-ScenarioOrSiteArgument = Annotated[
-    str,
+ModelAndScenarioArgument = Annotated[
+    list[str] | None,
     typer.Argument(
+        metavar="[MODEL] [SCENARIO]",
         help=(
-            "A built-in scenario, or the path of a .toml file [default: congested]. With --site,"
-            " the site's folder [default: $DRLCTL_SITE, else ~/.local/share/drlctl/site]."
+            "A model (ONNX file, hf://OWNER/NAME or name) and a scenario (built-in name or .toml"
+            " file), in any order. With --site, a site's folder takes the place of the scenario"
+            " [default: the scenario congested, with its own model]."
         ),
         show_default=False,
-        autocompletion=complete_scenario,
+        autocompletion=complete_target,
     ),
 ]
-JsonOption = Annotated[
-    bool, typer.Option("--json", help="Print one JSON value on stdout and nothing else there.")
-]
+JsonOption = Annotated[bool, typer.Option("--json", help="Print the result as JSON.")]
 WideOption = Annotated[
     bool,
     typer.Option(
@@ -75,23 +68,21 @@ HostsOption = Annotated[
         "--address",
         metavar="HOST",
         help=(
-            "Name or address under which the others reach this machine; may be repeated [default:"
-            " the addresses of its interfaces]."
+            "Host name or address at which other machines can reach this one; may be repeated"
+            " [default: the addresses of its interfaces]."
         ),
     ),
 ]
 MachineNameOption = Annotated[
     str,
-    typer.Option(
-        "--name", help="Name of this machine in the site, when it joins [default: the host's name]."
-    ),
+    typer.Option("--name", help="Name of this machine in the site [default: its host name]."),
 ]
 ServiceOption = Annotated[
     bool,
     typer.Option(
         "--service",
         help=(
-            "Install systemd units (with sudo) that start it now and at every boot, and then exit."
+            "Run as a systemd service, now and after each boot; needs sudo. `drlctl down` stops it."
         ),
     ),
 ]
@@ -124,7 +115,7 @@ NodeDataOption = Annotated[
         "--data",
         metavar="NAME=PATH",
         help=(
-            "Data that training jobs may read here, and their name for them: a folder with a"
+            "A data set that training jobs may use on this machine, and its name: a folder with a"
             " subfolder for each class, a .npz file, or dataset:MODULE:FACTORY for a torch"
             " Dataset. May be repeated [default: only digits]."
         ),
@@ -136,8 +127,8 @@ TrainOnOption = Annotated[
         "--train-on",
         metavar="DEVICE",
         help=(
-            "cpu, cpu:CORES, cuda, cuda:NUMBER or mps [default: for its own data a CUDA GPU, or"
-            " else all cores]."
+            "Where training jobs run: cpu, cpu:CORES, cuda, cuda:NUMBER or mps [default: a CUDA GPU"
+            " for the data of --data if there is one, otherwise all cores]."
         ),
     ),
 ]
@@ -165,24 +156,23 @@ BackendOption = Annotated[
 ]
 BackendTokenOption = Annotated[
     Path | None,
-    typer.Option(exists=True, dir_okay=False, help="File with its bearer token [default: none]."),
+    typer.Option(
+        exists=True, dir_okay=False, help="File with the backend's bearer token [default: none]."
+    ),
 ]
 BackendCaOption = Annotated[
     Path | None,
     typer.Option(
         exists=True,
         dir_okay=False,
-        help="PEM file with its certificate authority [default: the system's].",
+        help="PEM file with the backend's certificate authority [default: the system's].",
     ),
 ]
 DeviceOption = Annotated[
     str,
     typer.Option(
         "--address",
-        help=(
-            "Address of the device, as it prints it when it starts [default: the one that runs on"
-            " this host]."
-        ),
+        help=("Address of the device node [default: the device on this host]."),
     ),
 ]
 TenantOption = Annotated[
@@ -213,30 +203,26 @@ ProfileOption = Annotated[
     Path | None,
     typer.Option(
         "--profile",
-        help=(
-            "Profile of the model, as `drlctl profile` writes it [default: profiles/MODEL.json, or"
-            " the one that comes with drlctl]."
-        ),
+        help=("Profile from `drlctl profile` [default: profiles/MODEL.json, or the built-in one]."),
     ),
 ]
-ModelOption = Annotated[
+SamplesOption = Annotated[
     str,
     typer.Option(
-        "--model",
+        "--samples",
+        metavar="PATH",
         help=(
-            "Model that the requests use: an ONNX file, hf://OWNER/NAME or a name. For a slower"
-            " model, the scenario's times are stretched [default: that of the profile or bundle,"
-            " or else the scenario's]."
+            "About 100 typical inputs, without labels, from which smaller variants of the model are"
+            " built and tested: a folder of images or WAV files, a .txt file with one text per"
+            " line, or an .npz file [default: those given earlier]."
         ),
-        callback=_resolve_model,
-        autocompletion=complete_model,
     ),
 ]
 BundleOption = Annotated[
     Path | None,
     typer.Option(
         "--bundle",
-        help="Trained policy, as `drlctl train` writes it [default: none].",
+        help="Folder of a policy from `drlctl train` [default: none].",
         autocompletion=complete_bundle,
     ),
 ]
@@ -261,32 +247,39 @@ ExitWithParentOption = Annotated[
     bool, typer.Option("--exit-with-parent", help="Stop when stdin is closed.")
 ]
 SloOption = Annotated[
-    str, typer.Option(help="Latency SLO, such as 300ms [default: workload.deadline_s].")
+    str,
+    typer.Option(
+        metavar="TIME",
+        help="Latency SLO, such as 300ms [default: 2s, unless the site or scenario has its own].",
+    ),
 ]
 OnTimeOption = Annotated[
-    str, typer.Option(help="Target SLO attainment, such as 99% [default: goals.in_time].")
+    str,
+    typer.Option(
+        metavar="PERCENT",
+        help="Share of requests that must meet the SLO, such as 99% [default: no target].",
+    ),
 ]
 TrafficOption = Annotated[
     str,
     typer.Option(
-        help=(
-            "Traffic budget of each device for 30 days or goals.period_s, such as 2GB [default:"
-            " goals.traffic_bytes]."
-        )
+        metavar="SIZE", help="Traffic budget per device and month, such as 2GB [default: no limit]."
     ),
 ]
 EnergyOption = Annotated[
     str,
     typer.Option(
-        help="Energy budget for the same period, such as 500Wh [default: goals.energy_joules]."
+        metavar="ENERGY",
+        help="Energy budget per device and month, such as 500Wh [default: no limit].",
     ),
 ]
 DegradeOption = Annotated[
     bool | None,
     typer.Option(
         help=(
-            "Serve a lossy variant where the full model would miss the SLO or a budget [default:"
-            " as in lossy]."
+            "Switch to a smaller variant when the full model would miss the SLO or a budget. Your"
+            " own model needs --samples for that [default: off, unless the site or scenario has"
+            " it on]."
         )
     ),
 ]
@@ -344,27 +337,46 @@ def split_names(text: str) -> tuple[str, ...]:
 
 
 def list_goal_settings(
-    slo: str, on_time: str, traffic: str, energy: str, *, degrade: bool | None
+    slo: str, on_time: str = "", traffic: str = "", energy: str = "", *, degrade: bool | None
 ) -> list[str]:
-    """The values of --set for which these options stand.
+    """The values of --set for which these options stand. Raises a usage error."""
+    require_unit("--slo", slo, "ms")
+    require_unit("--traffic", traffic, "GB")
+    require_unit("--energy", energy, "Wh")
+    if _is_number(on_time) and float(on_time) >= 1:
+        raise typer.BadParameter(f"--on-time takes a percentage. Did you mean {on_time}%?")
 
-    A bare number is refused, because `--slo 300` would be five minutes.
-    """
     given = {
         "workload.deadline_s": slo,
         "goals.in_time": on_time,
         "goals.traffic_bytes": traffic,
         "goals.energy_joules": energy,
     }
-    for value in (slo, traffic, energy):
-        if value[-1:].isdigit():
-            raise typer.BadParameter(
-                f"{value} needs a unit, as in --slo 300ms, --traffic 2GB or --energy 500Wh"
-            )
-
     if degrade is not None:
         given["lossy.under_pressure"] = '["all"]' if degrade else "[]"
     return [f"{key}={value}" for key, value in given.items() if value]
+
+
+def require_unit(option: str, value: str, usual_unit: str) -> None:
+    """Raise a usage error for a bare number, because `--slo 300` would be five minutes."""
+    if value[-1:].isdigit():
+        raise typer.BadParameter(f"{option} needs a unit, as in {value}{usual_unit}")
+
+
+def parse_duration_s(option: str, value: str) -> float:
+    """Read a time such as `300ms`. Raises a usage error."""
+    from drlctl.runtime.config.parsing import UNITS
+
+    require_unit(option, value, "ms")
+    number = value.rstrip(string.ascii_letters)
+    factor = UNITS["s"].get(value.removeprefix(number))
+    if factor is None or not _is_number(number.strip()) or float(number) == 0:
+        raise typer.BadParameter(f"{option} takes a positive time such as 300ms, got {value!r}")
+    return float(Fraction(number) * factor)
+
+
+def _is_number(text: str) -> bool:
+    return text.replace(".", "", 1).isdecimal()
 
 
 def as_options(settings: Sequence[str] | None) -> str:

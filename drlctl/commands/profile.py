@@ -8,13 +8,17 @@ from typing import TYPE_CHECKING, Annotated
 import typer
 
 from drlctl.commands.options import (
+    DegradeOption,
     JsonOption,
-    ModelOption,
-    ScenarioOrSiteArgument,
+    ModelAndScenarioArgument,
+    SamplesOption,
     SetOption,
+    SloOption,
     WideOption,
+    list_goal_settings,
 )
 from drlctl.commands.site_scenario import measure_site
+from drlctl.commands.targets import Targets, prepare_targets
 from drlctl.console.output import ProgressLine, note, print_json, print_table, print_text
 
 if TYPE_CHECKING:
@@ -24,16 +28,18 @@ if TYPE_CHECKING:
 
 
 def command(
-    scenario: ScenarioOrSiteArgument = "",
+    targets: ModelAndScenarioArgument = None,
+    slo: SloOption = "",
+    degrade: DegradeOption = None,
+    samples: SamplesOption = "",
     site: Annotated[
         bool,
         typer.Option(
             "--site",
-            help="Measure the machines and links of the site; run it on its controller's host.",
+            help="Measure the machines and links of the site; run it on the controller's host.",
         ),
     ] = False,
     settings: SetOption = None,
-    model: ModelOption = "",
     out: Annotated[
         Path | None,
         typer.Option(
@@ -56,7 +62,7 @@ def command(
             "--from",
             help=(
                 "Make the profile from a table of measurements instead of measuring: a CSV file,"
-                " or a .toml file that describes one (docs/reference/measured-tables.md). --model"
+                " or a .toml file that describes one (docs/reference/measured-tables.md). MODEL"
                 " then chooses a model of the table, or names it [default: measure]."
             ),
         ),
@@ -64,7 +70,7 @@ def command(
     wide: WideOption = False,
     as_json: JsonOption = False,
 ) -> None:
-    """Profile a model on device, edge and cloud.
+    """Measure a model on device, edge and cloud, for the simulator.
 
     The profile has each stage's time on each tier, the tensor sizes, the links, accuracy and
     leakage. The simulator is then calibrated on live requests. Other scenarios can use the profile
@@ -78,20 +84,25 @@ def command(
     With --from, nothing is measured and no hardware is needed. The model can then be simulated but
     not run.
     """
-    if site:
-        if table is not None or privacy:
-            raise typer.BadParameter(
-                "--from and --privacy measure nothing on a site; run them on their own",
-                param_hint="--site",
-            )
-        _profile_site(scenario, model, settings, out, wide=wide, as_json=as_json)
-        return
+    settings = [*(settings or ()), *list_goal_settings(slo, degrade=degrade)]
+    if site and (table is not None or privacy):
+        raise typer.BadParameter(
+            "--from and --privacy measure nothing on a site; run them on their own",
+            param_hint="--site",
+        )
     if table is not None:
-        if scenario or settings or privacy:
+        if settings or samples or privacy:
             raise typer.BadParameter(
-                "a table needs no scenario, --set or --privacy; leave them out", param_hint="--from"
+                "a table needs no settings, --samples or --privacy; leave them out",
+                param_hint="--from",
             )
-        _profile_from_table(table, model, out, wide=wide, as_json=as_json)
+        _profile_from_table(table, _read_table_model(targets), out, wide=wide, as_json=as_json)
+        return
+
+    given = prepare_targets(targets, samples, degrade=degrade, site=site)
+    model, scenario = given.model, given.scenario
+    if site:
+        _profile_site(scenario, model, settings, out, wide=wide, as_json=as_json)
         return
     from drlctl.envs.scenario import load_scenario
 
@@ -103,6 +114,16 @@ def command(
             param_hint="--out",
         )
     _profile_this_host(chosen, model, out, privacy=privacy, wide=wide, as_json=as_json)
+
+
+def _read_table_model(targets: list[str] | None) -> str:
+    """The name for a table's model, which need not exist. Raises a usage error for a scenario."""
+    from drlctl.envs.scenario import list_shipped_scenarios
+
+    model = Targets(targets or [], []).model
+    if model in list_shipped_scenarios() or model.endswith(".toml"):
+        raise typer.BadParameter(f"a table needs no scenario, got {model}", param_hint="--from")
+    return model
 
 
 def _profile_this_host(

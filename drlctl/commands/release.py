@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated
+from typing import TYPE_CHECKING, Annotated, NoReturn
 
 import typer
 
@@ -13,17 +13,22 @@ from drlctl.commands.options import (
     EnergyOption,
     JsonOption,
     OnTimeOption,
+    SamplesOption,
     SiteOption,
     SloOption,
     TrafficOption,
     list_goal_settings,
 )
 from drlctl.commands.rollout_text import WaitOption, follow_order, print_releases
+from drlctl.commands.targets import prepare_change
 from drlctl.console.completion import complete_bundle, complete_model, complete_policy
-from drlctl.console.output import note
+from drlctl.console.output import note, print_json, print_text
 
 if TYPE_CHECKING:
     from drlctl.operate.founding import Change
+
+MOVE_S = 10.0
+"""How long --move waits for all devices to leave an edge."""
 
 
 def command(
@@ -35,7 +40,7 @@ def command(
                 " replaces the site's model of that name, or is added. A scenario file replaces"
                 " the site's configuration."
             ),
-            metavar="[MODEL]... [SITE.toml]",
+            metavar="[MODEL]... [SCENARIO]",
             autocompletion=complete_model,
         ),
     ] = None,
@@ -70,12 +75,23 @@ def command(
     traffic: TrafficOption = "",
     energy: EnergyOption = "",
     degrade: DegradeOption = None,
+    samples: SamplesOption = "",
     settings: Annotated[
         list[str] | None,
         typer.Option(
             "--set",
             metavar="KEY=VALUE",
             help="Set a configuration key; may be repeated. KEY= resets it [default: none].",
+        ),
+    ] = None,
+    move: Annotated[
+        tuple[str, str] | None,
+        typer.Option(
+            metavar="SOURCE TARGET",
+            help=(
+                "Drain the edge SOURCE by moving its devices to the edge TARGET. The exit code is 1"
+                " if a device stays behind [default: none]."
+            ),
         ),
     ] = None,
     describe: Annotated[
@@ -92,8 +108,8 @@ def command(
     it, a canary gets 25% of the requests. If failures or cost rise, it is rolled back and the exit
     code is 1. Ctrl-C stops waiting, but not the rollout.
 
-    It prints the settings that change. Limits, cost weights and node settings take effect without a
-    canary.
+    Limits, cost weights, node settings and new --samples take effect without a canary. The command
+    prints what has changed, and whether the SLO can now be met.
 
     Without a change, it lists the releases. `drlctl rollback` restores the previous one.
     """
@@ -104,14 +120,15 @@ def command(
     from drlctl.site.folder import find_site_dir
     from drlctl.site.releases import read_site_key
     from drlctl.site.site_config import read_site_config, rename_old_keys
-    from drlctl.workflows.modelling.building import resolve_models
 
     settings = [
         *(settings or ()),
         *list_goal_settings(slo, on_time, traffic, energy, degrade=degrade),
     ]
     change = read_change(models or (), settings)
-    has_change = models or bundle or policy or remove or settings
+    has_change = models or bundle or policy or remove or settings or samples
+    if move and (has_change or describe):
+        raise typer.BadParameter("it cannot be combined with other changes", param_hint="--move")
     if describe and (has_change or as_json):
         raise typer.BadParameter(
             "it prints TOML and changes nothing, so give it alone", param_hint="--describe"
@@ -120,20 +137,25 @@ def command(
 
     site = site or find_site_dir()
     read_site_key(site)
+    if move:
+        _move(site, *move, wait=wait, as_json=as_json)
     if describe:
         typer.echo(rename_old_keys(read_site_config(site)), nl=False)
         return
     if not has_change:
         print_releases(site, as_json=as_json)
         return
-    folders = [_find_model_folder(name) for name in resolve_models(change.models)]
+
+    folders = [_find_model_folder(name) for name in prepare_change(site, change, samples).models]
+    has_only_new_samples = bool(samples) and _check_resampled(site, folders[0], change)
+    needs_canary = canary and bool(bundle or policy or not has_only_new_samples)
     policies = [ModelPolicy(load_bundle(bundle))] if bundle is not None else []
     policy_specs = _make_policy_specs(policy, site, folders)
     release, order = publish(
         site,
         folders,
         policies,
-        "trial" if canary else "direct",
+        "trial" if needs_canary else "direct",
         remove or (),
         site_config=change.scenario,
         settings=change.settings,
@@ -157,6 +179,42 @@ def _check_change(
         raise typer.BadParameter(
             "a model has one policy; give either --bundle or --policy", param_hint="--policy"
         )
+
+
+def _check_resampled(site: Path, model_dir: Path, change: Change) -> bool:
+    """Whether a model with new samples is a network that the site already serves.
+
+    Raises InvalidInput if it is not, and the user has not named it.
+    """
+    from drlctl.operate.publishing import serves_network
+    from drlctl.runtime.errors import InvalidInput
+
+    is_served = serves_network(site, model_dir)
+    if not is_served and not change.models:
+        raise InvalidInput(
+            "the site serves another network than the model of that name on this host; give the"
+            " ONNX file that the samples are for"
+        )
+    return is_served
+
+
+def _move(site: Path, source: str, target: str, *, wait: bool, as_json: bool) -> NoReturn:
+    """Move the devices of one edge to another. Exits with code 1 if a device stays."""
+    from drlctl.operate.site_move import move_in_site
+
+    moved = move_in_site(site, source, target, MOVE_S if wait else 0.0, note)
+    if as_json:
+        print_json(moved)
+    else:
+        print_text(f"moved {moved.num_moved} of {moved.num_moved + moved.num_staying} devices")
+        if moved.num_staying:
+            print_text(
+                f"still on {moved.source}: {', '.join(moved.staying)}; to see why, run `drlctl"
+                " status --address DEVICE`"
+            )
+        else:
+            print_text(f"that took {moved.duration_s:.1f} s; you can now stop {moved.source}")
+    raise typer.Exit(1 if moved.num_staying else 0)
 
 
 def _find_model_folder(name: str) -> Path:

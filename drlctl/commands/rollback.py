@@ -23,7 +23,7 @@ def command(
     site: SiteOption = None,
     as_json: JsonOption = False,
 ) -> None:
-    """Roll back to a site's previous release, with its settings.
+    """Restore the previous release and its settings.
 
     Run it on the controller's host. During a rollout or after a failed one, it abandons the new
     release. Each further call goes back one more release, up to five.
@@ -38,8 +38,8 @@ def command(
         with edit_members(site) as members:
             names = members.give_up_lost_changes()
         note(
-            f"{len(names)} machine(s) were ahead of the controller, and follow it again; `drlctl"
-            " status` shows how far they are"
+            f"{len(names)} machine(s) will discard the changes that the backup lacks; `drlctl"
+            " status` shows their progress"
         )
         if as_json:
             print_json({"machines": names})

@@ -25,15 +25,15 @@ def follow_order(site: Path, order: Order, *, wait: bool, as_json: bool) -> None
     controller.
     """
     from drlctl.operate.releasing import adopt_versions_in_use, follow
-    from drlctl.operate.status import fetch_slo_warnings
+    from drlctl.operate.status import wait_for_verdicts
     from drlctl.site.local_nodes import format_controller_address
     from drlctl.site.members import has_members, read_members
 
     # Machines that are ahead know of changes that the site has lost since its backup.
     if has_members(site) and read_members(site).ahead:
         note(
-            "machines that are ahead of this restored controller get the release only after"
-            " `drlctl rollback --to-backup`"
+            "some machines have newer settings than this restored controller; they get the release"
+            " only after `drlctl rollback --to-backup`"
         )
         wait = False
     if not wait:
@@ -48,7 +48,7 @@ def follow_order(site: Path, order: Order, *, wait: bool, as_json: bool) -> None
         _print_end(end)
 
     if has_members(site):
-        note(*fetch_slo_warnings(format_controller_address(site), str(site / "keys")))
+        note(*wait_for_verdicts(format_controller_address(site), str(site / "keys")))
     if end.result == "withdrawn":
         raise typer.Exit(1)
 
@@ -67,15 +67,15 @@ def _print_end(end: RolloutEnd) -> None:
     num_running = view.num_nodes - len(view.behind) - view.num_more_behind
     line = f"release {end.release} runs on {num_running} of {view.num_nodes} connected nodes"
     if view.behind:
-        line += f"; yet to catch up: {', '.join(node.name for node in view.behind)}"
+        line += f"; still updating: {', '.join(node.name for node in view.behind)}"
     if view.num_more_behind:
         line += f" and {view.num_more_behind} more"
     print_text(line)
 
     if end.num_gone:
         print_text(
-            f"{end.num_gone} more had been connected, and did not come back; `drlctl status`"
-            " names them"
+            f"{end.num_gone} more disconnected during the rollout and have not come back; see"
+            " `drlctl status`"
         )
 
 

@@ -35,13 +35,11 @@ def command(
     address: HostsOption = None,
     exit_with_parent: ExitWithParentOption = False,
 ) -> None:
-    """Run a site's controller with a trained policy, and no node.
+    """Run the controller's process. To start a site, use `drlctl init` instead.
 
-    BUNDLE is released with its model and without a canary; the site is created if needed.
-    `drlctl token new` prints the command with which a machine joins. Each device gets the policy,
-    and decides with it.
-
-    The controller prints one JSON line with its addresses when it is ready, and runs until SIGTERM.
+    `drlctl up`, `init` and the systemd service start the controller with this command, so `--help`
+    does not list it. BUNDLE is released with its model and without a canary. The controller prints
+    one line of JSON with its addresses when it is ready, and runs until SIGTERM.
     """
     from drlctl.controller.daemon import Daemon
     from drlctl.runtime.host.logs import configure

@@ -8,8 +8,9 @@ import time
 from collections import deque
 from collections.abc import Callable
 from contextlib import closing, suppress
-from typing import TYPE_CHECKING, Annotated, NoReturn
+from typing import TYPE_CHECKING, Annotated, Any, NoReturn
 
+import msgspec
 import typer
 
 from drlctl.commands.options import JsonOption
@@ -29,8 +30,8 @@ def command(
         list[str] | None,
         typer.Option(
             help=(
-                "Address of a node or controller, as it prints it; may be repeated [default: this"
-                " host's, and their controller]."
+                "Address of a node or controller; may be repeated [default: the nodes on this host,"
+                " and their controller]."
             )
         ),
     ] = None,
@@ -44,9 +45,9 @@ def command(
 ) -> None:
     """Show the status and health of a running site.
 
-    It covers nodes, links, queues, models, decisions and the controller. Problems are listed first;
-    if there are any, the exit code is 1. With --json and --watch, each line is a JSON value with
-    the counts since the start.
+    Problems come first; if there are any, the exit code is 1. Then it shows whether the SLO can be
+    met, also in an outage, followed by the nodes, links, models and decisions. With --json and
+    --watch, each line is a JSON value with the counts since the start.
     """
     from drlctl.operate.status import Questions
     from drlctl.operate.status_screen import print_status
@@ -61,10 +62,33 @@ def command(
             return
         status = questions.ask()
     if as_json:
-        print_json(status)
+        print_json(_as_json(status))
     else:
         print_status(status, sys.stdout)
     raise typer.Exit(1 if status.problems else 0)
+
+
+def _as_json(status: SystemStatus) -> dict[str, object]:
+    """The status, whose verdicts get the names of their fields and their text."""
+    verdicts = [
+        {
+            "device": summary.device,
+            "num_devices": summary.num_devices,
+            **_name_fields(summary.worst),
+            "text": summary.describe(),
+        }
+        for summary in status.verdicts
+    ]
+    return msgspec.structs.asdict(status) | {"verdicts": verdicts}
+
+
+def _name_fields(value: Any) -> Any:
+    """The value with a dict for each struct, because these structs would be encoded as arrays."""
+    if isinstance(value, msgspec.Struct):
+        return {name: _name_fields(each) for name, each in msgspec.structs.asdict(value).items()}
+    if isinstance(value, tuple):
+        return [_name_fields(each) for each in value]
+    return value
 
 
 def _watch(ask: Callable[[], SystemStatus], *, as_json: bool) -> NoReturn:
@@ -77,7 +101,7 @@ def _watch(ask: Callable[[], SystemStatus], *, as_json: bool) -> NoReturn:
         started_at_s = time.monotonic()
         status = ask()
         if as_json:
-            print_line(status)
+            print_line(_as_json(status))
         else:
             screen = io.StringIO()
             if earlier:

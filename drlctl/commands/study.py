@@ -1,6 +1,6 @@
 """`drlctl study techniques | levels | fit | video`.
 
-Each study writes a run folder, and shows it as `drlctl report` does.
+Each study writes a run folder, and shows its results.
 """
 
 from __future__ import annotations
@@ -19,16 +19,20 @@ from drlctl.commands.fit_options import (
     refuse_beside,
 )
 from drlctl.commands.options import (
+    DegradeOption,
     JsonOption,
-    ModelOption,
     NameOption,
     OutOption,
+    SamplesOption,
     ScenarioArgument,
     SetOption,
+    SloOption,
     WideOption,
+    list_goal_settings,
 )
 from drlctl.commands.report import show_run
-from drlctl.console.completion import complete_model
+from drlctl.commands.targets import prepare_targets
+from drlctl.console.completion import complete_target
 from drlctl.console.output import ProgressLine
 
 TechniqueOption = Annotated[
@@ -50,8 +54,20 @@ app = typer.Typer(
 
 @app.command()
 def techniques(
-    scenario: ScenarioArgument = "calm",
-    model: ModelOption = "",
+    targets: Annotated[
+        list[str] | None,
+        typer.Argument(
+            metavar="[MODEL] [SCENARIO]",
+            help=(
+                "A model (ONNX file, hf://OWNER/NAME or name) and a scenario (built-in name or"
+                " .toml file), in any order [default: the scenario calm, with its own model]."
+            ),
+            autocompletion=complete_target,
+        ),
+    ] = None,
+    slo: SloOption = "",
+    degrade: DegradeOption = None,
+    samples: SamplesOption = "",
     technique: TechniqueOption = None,
     seeds: Annotated[
         str,
@@ -84,11 +100,13 @@ def techniques(
     from drlctl.workflows.profiles.profiling import adapt_to_model
     from drlctl.workflows.studies.techniques import run_techniques
 
-    chosen = load_scenario(scenario, settings=settings)
+    settings = [*(settings or ()), *list_goal_settings(slo, degrade=degrade)]
+    given = prepare_targets(targets, samples, degrade=degrade)
+    chosen = load_scenario(given.scenario or "calm", settings=settings)
     chosen.check_usual_nodes("the study of techniques")
     with ProgressLine() as progress:
         folder, effects = run_techniques(
-            adapt_to_model(chosen, model or chosen.model, progress),
+            adapt_to_model(chosen, given.model or chosen.model, progress),
             names=tuple(technique or ()),
             seeds=parse_seeds(seeds),
             num_requests=requests,
@@ -177,17 +195,17 @@ def video(
             )
         ),
     ],
-    model: Annotated[
+    targets: Annotated[
         list[str],
-        typer.Option(
+        typer.Argument(
+            metavar="MODEL... [SCENARIO]",
             help=(
-                "Your detector. Repeat it to try cheaper ones too, such as one with a smaller"
-                " input."
+                "Your detector, any cheaper ones to try, and a scenario [default: the scenario"
+                " local]."
             ),
-            autocompletion=complete_model,
+            autocompletion=complete_target,
         ),
     ],
-    scenario: ScenarioArgument = "local",
     target: Annotated[
         float,
         typer.Option(
@@ -217,15 +235,17 @@ def video(
     from drlctl.experiments.studies.video.frames import encode_frames
     from drlctl.experiments.studies.video.run import analyse_frames, compare_settings
     from drlctl.runtime.models.build import ensure_models
-    from drlctl.workflows.modelling.building import resolve_models
     from drlctl.workflows.profiles.profiling import adapt_to_model
 
-    chosen = load_scenario(scenario, settings=settings)
+    given = prepare_targets(targets)
+    if not given.models:
+        raise typer.BadParameter("give a detector after the video", param_hint="MODEL")
+
+    chosen = load_scenario(given.scenario or "local", settings=settings)
     chosen.check_usual_nodes("the study of a video")
-    model = resolve_models(model)
     with ProgressLine() as progress:
-        model_dirs = ensure_models(model, progress)
-        chosen = adapt_to_model(chosen, model[0], progress)
+        model_dirs = ensure_models(given.models, progress)
+        chosen = adapt_to_model(chosen, given.models[0], progress)
         responses = analyse_frames(encode_frames(source, count), model_dirs, chosen, tier, progress)
     show_run(
         compare_settings(responses, chosen, target, cost, root=out, run_name=name),

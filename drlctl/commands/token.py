@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import sys
 import time
+from pathlib import Path
 from typing import Annotated, Literal
 
 import typer
@@ -16,9 +17,7 @@ MAX_HOURS = 87600.0
 """Ten years. An ephemeral token lasts that long, because a replica may start at any time."""
 EPHEMERAL_USES = 100
 
-app = typer.Typer(
-    help="Create, list and revoke join tokens for machines and users.", no_args_is_help=True
-)
+app = typer.Typer(help="Invite machines and users to a site, or remove them.", no_args_is_help=True)
 
 
 def print_join_line(token: str) -> None:
@@ -124,13 +123,37 @@ def list_command(site: SiteOption = None, as_json: JsonOption = False) -> None:
 
 @app.command("revoke")
 def revoke_command(
-    token: Annotated[str, typer.Argument(help="The token, or its id in `drlctl token list`.")],
+    token: Annotated[
+        str,
+        typer.Argument(help="The token, or its id in `drlctl token list`.", show_default=False),
+    ] = "",
+    member: Annotated[
+        str,
+        typer.Option(
+            metavar="NAME",
+            help="Remove this machine or user from the site instead [default: none].",
+        ),
+    ] = "",
     site: SiteOption = None,
 ) -> None:
-    """Revoke a token. Machines that have already joined stay until `drlctl remove`."""
+    """Revoke a token, or remove a machine or a user. Run it on the controller's host.
+
+    Revoking a token does not affect the machines that have already joined with it.
+
+    With --member, all other machines disconnect from that member, and its token is revoked. The
+    command waits 10 s for them to confirm. If one does not, the exit code is 1, and that machine is
+    updated when it reconnects. A removed machine keeps the models that it has. An ephemeral machine
+    exits, but its token stays valid, so it can join again with a new key.
+    """
     from drlctl.site.folder import find_site_dir
     from drlctl.site.members import edit_members, get_token_id
     from drlctl.site.tokens import decode_token
+
+    if bool(token) == bool(member):
+        raise typer.BadParameter("give either a token or --member NAME")
+    if member:
+        _remove_member(site or find_site_dir(), member)
+        return
 
     with edit_members(site or find_site_dir()) as members:
         invitation = members.revoke(
@@ -140,3 +163,24 @@ def revoke_command(
     if invitation.used_by:
         message += f"; these have joined with it: {', '.join(invitation.used_by)}"
     note(message)
+
+
+def _remove_member(site: Path, name: str) -> None:
+    """Remove a machine or a user. Exits with code 1 unless all its peers confirm that."""
+    from drlctl.operate.removing import wait_for_confirmation
+    from drlctl.site.members import edit_members
+
+    with edit_members(site) as members:
+        machine = members.remove(name)
+    if machine.is_ephemeral:
+        note(
+            f"{name} is ephemeral, so it can join again with a new key while its token is valid;"
+            f" `drlctl token revoke {machine.token}` prevents that, for all replicas"
+        )
+    if missing := wait_for_confirmation(site, machine):
+        note(
+            f"the removal of {name} is saved, but NOT CONFIRMED by {', '.join(missing)}; `drlctl"
+            " status` says why"
+        )
+        raise typer.Exit(1)
+    note(f"removed the {machine.tier} {name}; all its peers have confirmed")

@@ -14,18 +14,22 @@ from typing import TYPE_CHECKING, Annotated, Literal
 import typer
 
 from drlctl.commands.options import (
+    DegradeOption,
     JsonOption,
-    ModelOption,
+    ModelAndScenarioArgument,
     ProfileOption,
     RayOption,
-    ScenarioOrSiteArgument,
+    SamplesOption,
     SeedOption,
     SetOption,
+    SloOption,
     TimestepsOption,
     as_options,
+    list_goal_settings,
 )
 from drlctl.commands.rollout_text import follow_order
 from drlctl.commands.site_scenario import measure_site
+from drlctl.commands.targets import prepare_targets
 from drlctl.console.output import ProgressLine, note, print_json, print_text
 
 if TYPE_CHECKING:
@@ -34,14 +38,17 @@ if TYPE_CHECKING:
 
 
 def command(
-    scenario: ScenarioOrSiteArgument = "",
+    targets: ModelAndScenarioArgument = None,
+    slo: SloOption = "",
+    degrade: DegradeOption = None,
+    samples: SamplesOption = "",
     site: Annotated[
         bool,
         typer.Option(
             "--site",
             help=(
-                "Train for the machines, links and load that the site's controller has seen; run"
-                " it on its host."
+                "Train for a running site's own machines, links and load. Run it on the"
+                " controller's host."
             ),
         ),
     ] = False,
@@ -52,7 +59,6 @@ def command(
             help="With --site: roll the policy out, and wait for the end of its canary.",
         ),
     ] = False,
-    model: ModelOption = "",
     profile: ProfileOption = None,
     algo: Annotated[Literal["ppo", "dqn"], typer.Option(help="Learning algorithm.")] = "ppo",
     fine_tune: Annotated[
@@ -78,8 +84,8 @@ def command(
         Path,
         typer.Option(
             help=(
-                "Folder for the bundle, the learning curve and the checkpoint. If it has a result,"
-                " the next free one: OUT-2, ..."
+                "Folder for the bundle, the learning curve and the checkpoint. If it already has a"
+                " result, OUT-2 is used, and so on."
             )
         ),
     ] = Path("runs/train"),
@@ -108,11 +114,11 @@ def command(
 ) -> None:
     """Train an offloading policy in the simulator.
 
-    The best policy so far is kept as OUT/bundle, for `drlctl evaluate`, `up` and `serve`; with
+    The best policy so far is kept as OUT/bundle, for `drlctl evaluate`, `up` and `release`; with
     --seeds, as OUT/seed-0/bundle and so on. A model without a profile is measured first.
     `--set training.settings.learning_rate=1e-3` changes a hyperparameter.
 
-    With --site, it trains for --model, or else the site's first model, and saves the simulated site
+    With --site, it trains for MODEL, or else the site's first model, and saves the simulated site
     as OUT/scenario.toml. It offers only a policy that beats the one in use. With --release, the
     exit code is 1 if the canary withdraws the policy. If `drlctl fit` trains or has trained that
     model there, the policy also learns tau; for that, the devices first try the job with each tau
@@ -121,7 +127,10 @@ def command(
     from drlctl.agents.training.configs import build_config
     from drlctl.envs.scenario import load_scenario
 
+    settings = [*(settings or ()), *list_goal_settings(slo, degrade=degrade)]
     _check_options(profile, settings, site=site, resume=resume, release=release)
+    given = prepare_targets(targets, samples, degrade=degrade, site=site)
+    model, scenario = given.model, given.scenario
     if site:
         measured_site = measure_site(scenario, model, settings)
         chosen = measured_site.pair.scenario
@@ -190,7 +199,8 @@ def _check_options(
     sets_only_training = all(setting.startswith("training.") for setting in settings or ())
     if release and not (site and sets_only_training):
         raise typer.BadParameter(
-            "it needs --site, and --set may change only `training.`; see `drlctl release --set`",
+            "it needs --site, and allows only --set training.KEY; change the SLO and other settings"
+            " with `drlctl release` first",
             param_hint="--release",
         )
 
@@ -250,6 +260,8 @@ def _conclude(
     elif as_json:
         _print_json(training, results, best if is_offered else None)
     elif is_offered:
+        if site is None and not training.profile.table:
+            print_text(f"to deploy it without emulation: drlctl up --bundle {best.bundle}")
         print_text(f"next: drlctl {next_command} --bundle {best.bundle}")
     else:
         print_text(

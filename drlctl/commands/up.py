@@ -16,12 +16,14 @@ from drlctl.commands.options import (
     OnTimeOption,
     OutOption,
     OwnPolicyOption,
+    SamplesOption,
     SetOption,
     SloOption,
     TrafficOption,
     list_goal_settings,
 )
-from drlctl.console.completion import complete_model, complete_scenario
+from drlctl.commands.targets import split_targets
+from drlctl.console.completion import complete_target
 from drlctl.console.output import note, print_line, print_text
 
 if TYPE_CHECKING:
@@ -30,46 +32,37 @@ if TYPE_CHECKING:
 
 
 def command(
-    scenario: Annotated[
-        str,
+    targets: Annotated[
+        list[str] | None,
         typer.Argument(
+            metavar="[MODEL]... [SCENARIO]",
             help=(
-                "A built-in scenario, or the path of a .toml file.  The default is the scenario of"
-                " --bundle.  With --model alone it is `local`, which runs at the real speed of"
-                " this host.  Otherwise it is `congested`."
+                "Models to serve (ONNX files, hf://OWNER/NAME or names), and a scenario to emulate"
+                " (built-in name or .toml file). Without a scenario, a model or bundle runs at this"
+                " host's real speed [default: the scenario congested, with its own model]."
             ),
             show_default=False,
-            autocompletion=complete_scenario,
+            autocompletion=complete_target,
         ),
-    ] = "",
+    ] = None,
     slo: SloOption = "",
     on_time: OnTimeOption = "",
     traffic: TrafficOption = "",
     energy: EnergyOption = "",
     degrade: DegradeOption = None,
+    samples: SamplesOption = "",
     settings: SetOption = None,
-    model: Annotated[
-        list[str] | None,
-        typer.Option(
-            help=(
-                "Model to serve: an ONNX file, hf://OWNER/NAME or a name; may be repeated. If the"
-                " first is slower than the scenario's, its times are stretched [default: that of"
-                " the bundle, or else the scenario's]."
-            ),
-            autocompletion=complete_model,
-        ),
-    ] = None,
     bundle: BundleOption = None,
     policy: OwnPolicyOption = "",
     http: Annotated[
         str,
         typer.Option(
             help=(
-                "HOST:PORT for requests and the dashboard; port 0 is a free one. Other hosts need"
-                " HTTPS and the token."
+                "HOST:PORT for requests and the dashboard; port 0 picks a free one. Clients on"
+                " other hosts need HTTPS and the token."
             )
         ),
-    ] = "127.0.0.1:0",
+    ] = "127.0.0.1:8000",
     logs: Annotated[
         Path | None,
         typer.Option(
@@ -85,25 +78,23 @@ def command(
     ] = True,
     out: OutOption = Path("runs"),
 ) -> None:
-    """Run a site on this host: controller, device, edge and cloud.
+    """Serve a model on this host, with a device, an edge and a cloud.
 
-    The scenario is the site's configuration, and says what is emulated. The device decides with
-    --bundle or --policy, or else with the pretrained policy. `drlctl infer`, `status`, `release`
-    and the other site commands find it automatically.
+    It prints whether the SLO can be met, the dashboard's address and an example request. The
+    pretrained policy decides where each request runs, unless you give --bundle or --policy.
+    `drlctl infer`, `status` and `release` find this site automatically.
 
-    Crashed processes are restarted. Ctrl-C or SIGTERM stops the site and deletes it. If stdout is
-    not a terminal, it gets one JSON line with the addresses when they are ready.
+    Crashed processes are restarted. Ctrl-C or `drlctl down` stops the site and deletes it. If
+    stdout is not a terminal, the addresses are printed as one line of JSON.
 
-    If the scenario has a training job, a folder in --out gets its weights. If the job trains the
-    served model, as in `train-and-serve`, each better version is released without interrupting
-    requests.
+    If the scenario has a training job, its weights are saved in --out. If that job trains the
+    served model, as in `train-and-serve`, each better version is released without downtime.
     """
     from drlctl.agents.learned.bundle import load_bundle
-    from drlctl.envs.scenario import override_settings
-    from drlctl.http_server.server import parse_host_port
-    from drlctl.operate.local_site import find_free_port, launch_site
+    from drlctl.operate.local_site import launch_site
     from drlctl.operate.restarts import keep_running
-    from drlctl.operate.status import fetch_slo_warnings
+    from drlctl.operate.status import wait_for_verdicts
+    from drlctl.operate.stopping import mark_running
     from drlctl.policy.model_policy import ModelPolicy
     from drlctl.runtime.host.logs import configure
     from drlctl.runtime.host.platforms import require_posix
@@ -111,15 +102,17 @@ def command(
     from drlctl.site.folder import find_site_dir
     from drlctl.workflows.comparison.policies import make_learned_rule
     from drlctl.workflows.jobs.beside_requests import attend_job
+    from drlctl.workflows.modelling.building import resolve_models
     from drlctl.workflows.playground import Playground
-    from drlctl.workflows.serving import choose_scenario, occupy_temporary_site
+    from drlctl.workflows.serving import choose_http_address, choose_scenario, occupy_temporary_site
 
     require_posix()
     configure()
     trained = load_bundle(bundle) if bundle is not None else None
     goals = list_goal_settings(slo, on_time, traffic, energy, degrade=degrade)
-    chosen = choose_scenario(scenario, [*(settings or ()), *goals], model or [], trained)
-    chosen = override_settings(chosen, goals)  # the SLO is not stretched for a slow model
+    given = split_targets(targets)
+    models = resolve_models(given.models, samples)
+    chosen = choose_scenario(given.scenario, [*(settings or ()), *goals], models, trained)
     policies = []
     tau = None
     if trained is not None:
@@ -130,12 +123,12 @@ def command(
             )
         policies.append(ModelPolicy(trained))
         tau = make_learned_rule(trained, chosen)
-    if not parse_host_port(http)[1]:
-        http = f"{http.rpartition(':')[0]}:{find_free_port()}"
     logs = (logs or get_log_dir()).absolute()
     with contextlib.ExitStack() as stack:
         folder = stack.enter_context(occupy_temporary_site())
-        note(f"decisions by {bundle or policy or 'the pretrained policy'}; logs in {logs}")
+        stack.enter_context(mark_running(folder.parent))
+        http = choose_http_address(http)
+        note(f"policy: {bundle or policy or 'pretrained'}; logs: {logs}")
         playground = Playground(chosen, folder, policies, policy)
         controls = stack.enter_context(playground.serve())
         nodes = stack.enter_context(
@@ -150,7 +143,7 @@ def command(
             )
         )
         note(*chosen.topology.describe_emulation())
-        note(*fetch_slo_warnings(nodes.device_address, nodes.keys))
+        note(*wait_for_verdicts(nodes.device_address, nodes.keys))
         if find_site_dir().absolute() != folder:
             note(
                 f"other commands use the site that runs in {find_site_dir()}; for this one, set"

@@ -41,6 +41,11 @@ def complete_model(incomplete: str) -> list[str]:
     return _filter_by_prefix(incomplete, list_names())
 
 
+def complete_target(incomplete: str) -> list[str]:
+    """Models and scenarios."""
+    return [*complete_model(incomplete), *complete_scenario(incomplete)]
+
+
 def complete_bundle(incomplete: str) -> list[str]:
     """Bundles below runs/, the newest first."""
     manifests = [

@@ -58,7 +58,8 @@ class Starts:
             yield blame(
                 "key",
                 name,
-                f"runs on two machines with one key; run `drlctl remove {name}`, and give each a"
+                f"runs on two machines with one key; run `drlctl token revoke --member {name}`,"
+                " and give each a"
                 " new token",
             )
         number = sum(at_s - each_s < RESTARTS_S for each_s in self._restarted_at_s)

@@ -15,6 +15,7 @@ from drlctl.runtime.host.software import SOFTWARE_VERSION
 from drlctl.runtime.messages import ControllerReport
 from drlctl.runtime.messages.health import MAX_ERROR_CHARS
 from drlctl.runtime.messages.route_map import RouteMap
+from drlctl.runtime.messages.verdict import summarise_verdicts
 
 REPORTED_DEVICES = 8
 """Most devices whose software `drlctl status` is told about."""
@@ -45,6 +46,7 @@ def add_devices(report: ControllerReport, supervisor: Supervisor, at_s: float) -
         for name, node in own
         if (found := node.list_gaps())
     ]
+    verdicts = {device.name: device.report.verdicts for device in supervisor.devices.values()}
     return replace(
         report,
         problems=shorten_problems(supervisor.find_problems(at_s)),
@@ -53,6 +55,7 @@ def add_devices(report: ControllerReport, supervisor: Supervisor, at_s: float) -
         num_with_gaps=len(gaps),
         rollout=supervisor.view,
         goals=supervisor.goals,
+        verdicts=summarise_verdicts(verdicts),
         num_devices=len(supervisor.devices),
         routes=routes,
     )

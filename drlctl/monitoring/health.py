@@ -11,6 +11,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator, Sequence
 
 from drlctl.runtime.core.node_spec import describe_other_version
+from drlctl.runtime.keys.identity import split_address
 from drlctl.runtime.messages import DeviceReport, NodeReport, NodeTelemetry, StatusReport
 from drlctl.runtime.messages.health import PROBLEM_KINDS, UNREACHED, Problem, ProblemKind
 from drlctl.runtime.messages.route_map import SILENT
@@ -60,8 +61,9 @@ def judge_node(name: str, report: StatusReport | DeviceReport | NodeReport) -> I
 
 def _judge_goals(name: str, report: StatusReport | DeviceReport) -> Iterator[Problem]:
     """An SLO that the node cannot meet, and each goal that it does not meet."""
-    if report.infeasible_slo is not None:
-        yield Problem("goal", name, report.infeasible_slo.describe(name))
+    for verdict in report.verdicts:
+        if verdict.least_s is not None:
+            yield Problem("goal", name, verdict.describe_infeasible(name))
 
     for goal in report.goals:
         if goal.state != "met":
@@ -74,7 +76,7 @@ def _judge_links(name: str, report: StatusReport | DeviceReport) -> Iterator[Pro
     # `nodes` has the node itself, then the upstream tiers that it reaches. A link up from the last
     # of them leads to an unreached tier.
     if 0 < len(nodes) <= len(report.links):
-        unreached = "edge" if nodes[-1].tier == "device" else "cloud"
+        unreached = _name_edges(report) if nodes[-1].tier == "device" else "cloud"
         yield blame("link", name, UNREACHED.format(unreached))
 
     for route in report.routes:
@@ -88,6 +90,13 @@ def _judge_links(name: str, report: StatusReport | DeviceReport) -> Iterator[Pro
             )
 
     yield from _judge_versions(name, nodes)
+
+
+def _name_edges(report: StatusReport | DeviceReport) -> str:
+    """The word "edge", with the addresses that the device tries if its report has them."""
+    edges = report.edges[:MAX_OF_KIND] if isinstance(report, StatusReport) else ()
+    addresses = [split_address(edge.address)[0].removeprefix("tcp://") for edge in edges]
+    return f"edge at {' or '.join(addresses)}" if addresses else "edge"
 
 
 def _judge_versions(name: str, nodes: Sequence[NodeTelemetry]) -> Iterator[Problem]:

@@ -2,8 +2,8 @@
 
 `drlctl init` calls `read_change` and `plan_release` to check its arguments, and `prepare_site` to
 make the folder and the keys. It then publishes the planned release, adds its own node with
-`prepare_node`, and gets tokens for other machines from `issue_token`. `drlctl serve` runs only a
-controller, and calls `prepare_controller`.
+`prepare_node`, and gets tokens for other machines from `issue_token`. The controller's own process
+is the hidden command `drlctl serve`, which calls `prepare_controller` if it has options.
 """
 
 from __future__ import annotations
@@ -19,8 +19,9 @@ from drlctl.console.output import ProgressLine, note
 from drlctl.envs.scenario import Scenario, list_shipped_scenarios, load_scenario
 from drlctl.http_server.server import parse_host_port
 from drlctl.operate.joined_node import make_node_config
-from drlctl.operate.publishing import change_site_config, publish
+from drlctl.operate.publishing import change_site_config, publish, serves_network
 from drlctl.policy.model_policy import ModelPolicy
+from drlctl.runtime.artifacts.manifest import load_manifest
 from drlctl.runtime.errors import InvalidConfig, InvalidInput, describe_unknown_name
 from drlctl.runtime.host.progress import Progress
 from drlctl.runtime.keys.identity import OwnKey, generate_seed
@@ -79,6 +80,8 @@ class Change(NamedTuple):
     models: list[str]
     scenario: Scenario | None
     settings: list[str]
+    has_samples: bool = False
+    """Whether the models have just been given --samples."""
 
 
 def read_change(arguments: Sequence[str], settings: Sequence[str]) -> Change:
@@ -125,21 +128,20 @@ def plan_release(
 def _plan_change(
     folder: Path, before: str, change: Change, bundle: Path | None, tell: Callable[[str], None]
 ) -> Callable[[], object] | None:
-    """Plan the release for a site that exists, which only the settings of --set may change.
+    """Plan the release for a site that exists, which only settings and samples may change.
 
     `before` is the site configuration so far. Returns None if it stays the same.
     """
     released = parse_site_config(before).models
-    if bundle is not None or not set(released) >= set(change.models):
+    has_new_bundle = bundle is not None and not _is_released(folder, bundle)
+    if has_new_bundle or not set(released) >= set(change.models):
         raise InvalidInput(
             f"the site in {folder} exists, with {', '.join(released)}; `drlctl release` changes"
             " its models and its policy"
         )
-    if change.models:
-        tell(
-            "the site exists, and keeps its versions of the models; `drlctl release MODEL`"
-            " rolls out a new one"
-        )
+    model_dirs = _list_resampled(folder, change)
+    if change.models and not model_dirs:
+        tell("the site already exists and keeps its models; use `drlctl release` to update them")
 
     if change.scenario is not None:
         given = name_models(change_site_config("", change.scenario, change.settings), released)
@@ -149,12 +151,27 @@ def _plan_change(
                 f"the site in {folder} exists, with another {min(differing)[0]}; `drlctl"
                 " release SCENARIO` changes its configuration"
             )
-        return None
 
-    after = change_site_config(before, None, change.settings)
-    if not list_changes(before, after):
+    settings = change.settings if change.scenario is None else []
+    if not model_dirs and not list_changes(before, change_site_config(before, None, settings)):
         return None
-    return partial(publish, folder, mode="direct", settings=change.settings, tell=tell)
+    return partial(publish, folder, model_dirs, mode="direct", settings=settings, tell=tell)
+
+
+def _list_resampled(folder: Path, change: Change) -> list[Path]:
+    """The folders of the site's own networks that --samples has given other variants."""
+    if not change.has_samples:
+        return []
+
+    releases = ReleaseFolder(folder)
+    served = releases.read(releases.find_present()).release.versions
+    model_dirs = [ensure_trained_model(name) for name in change.models]
+    return [
+        model_dir
+        for model_dir in model_dirs
+        if serves_network(folder, model_dir)
+        and load_manifest(model_dir).version not in served.values()
+    ]
 
 
 def _plan_first_release(
@@ -281,16 +298,19 @@ def _is_released_and_outdated(folder: Path, bundle: Path) -> bool:
 
     That happens when a service repeats its first command after an upgrade.
     """
-    outdated = find_outdated(read_bundle(bundle))
-    if outdated is None:
-        return False
+    return find_outdated(read_bundle(bundle)) is not None and _is_released(folder, bundle)
+
+
+def _is_released(folder: Path, bundle: Path) -> bool:
+    """Whether any of the site's releases has this bundle."""
+    digest = (find_outdated(read_bundle(bundle)) or load_bundle(bundle).manifest).digest
     releases = ReleaseFolder(folder)
     known = (
         policy
         for each in releases.read_intact(releases.numbers())
         for policy in each.release.policies.values()
     )
-    return any(policy.digest == outdated.digest for policy in known)
+    return any(policy.digest == digest for policy in known)
 
 
 def prepare_node(
@@ -309,7 +329,7 @@ def prepare_node(
     except InvalidConfig as exc:
         raise InvalidConfig(
             f"{folder / subfolder} has lost keys/own.key: restore it from a backup, or delete that"
-            " folder and `drlctl remove` its node"
+            " folder and `drlctl token revoke --member` its node"
         ) from exc
 
     controller_key = Keyring(folder / "keys").own.public

@@ -23,6 +23,7 @@ import os
 import signal
 import sys
 from collections.abc import Iterator
+from contextlib import AbstractContextManager
 from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING
@@ -321,10 +322,17 @@ def configure_pages(folder: Path, machine: Machine) -> PagesConfig | None:
     )
 
 
-def run_machine(folder: Path, machine: Machine, *, exit_with_parent: bool) -> int:
+def run_machine(
+    folder: Path,
+    machine: Machine,
+    beside: AbstractContextManager[object],
+    *,
+    exit_with_parent: bool,
+) -> int:
     """Run the machine's node until SIGTERM, and return the exit code.
 
-    Raises InvalidConfig, also if it runs already.
+    `beside` is entered once this process owns the folder and may start threads. Raises
+    InvalidConfig, also if the node runs already.
 
     If a new membership or release changes its configuration, the node finishes its requests, and
     this program starts again.
@@ -341,6 +349,7 @@ def run_machine(folder: Path, machine: Machine, *, exit_with_parent: bool) -> in
     with (
         contextlib.closing(FORK_SERVER),
         occupy(folder, f"the node of {folder} runs already; `drlctl status` shows it"),
+        beside,
         _leave_when_stopped(member, configurator),
         contextlib.closing(Follower(member, configurator.follow_membership)),
     ):

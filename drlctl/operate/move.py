@@ -1,4 +1,4 @@
-"""`drlctl move` between two addresses.
+"""`drlctl release --move` between two addresses.
 
 It checks the target, releases the move, and waits until the devices have left the source.
 """

@@ -16,7 +16,7 @@ import msgspec
 import numpy as np
 from msgspec.structs import replace
 
-from drlctl.runtime.artifacts.manifest import load_manifest, write_manifest
+from drlctl.runtime.artifacts.manifest import store_similarities
 from drlctl.runtime.errors import MissingExtra, UnknownModel
 from drlctl.runtime.host.extras import needs_extra
 from drlctl.runtime.host.progress import Progress, divide_progress
@@ -52,19 +52,14 @@ class Attacked(msgspec.Struct, frozen=True, kw_only=True):
         }
         return replace(profile, variants=variants)
 
-    def store(self, directory: Path) -> None:
-        """Write `reconstruction_ssim` of the attacked variants into the model's manifest.
+    @property
+    def similarities(self) -> dict[str, tuple[float, ...]]:
+        """Variant -> the SSIM of the reconstruction at each partition point."""
+        return {name: tuple(cut.ssim for cut in cuts) for name, cuts in self.privacy.items()}
 
-        Devices use it to limit what leaves them.
-        """
-        manifest = load_manifest(directory)
-        variants = manifest.variants | {
-            name: replace(
-                manifest.variants[name], reconstruction_ssim=tuple(cut.ssim for cut in cuts)
-            )
-            for name, cuts in self.privacy.items()
-        }
-        write_manifest(replace(manifest, variants=variants), directory)
+    def store(self, directory: Path) -> None:
+        """Write the `similarities` into the manifest of the model in this folder."""
+        store_similarities(directory, self.similarities)
 
     def format_rows(self) -> list[tuple[str, ...]]:
         """The rows of a table, one for each variant and partition point.

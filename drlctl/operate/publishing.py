@@ -35,7 +35,7 @@ from drlctl.policy.pretrained import (
     make_general_policy,
     measure_reference,
 )
-from drlctl.runtime.artifacts.manifest import Manifest, load_manifest
+from drlctl.runtime.artifacts.manifest import Manifest, load_manifest, store_similarities
 from drlctl.runtime.artifacts.release import Release, ReleasedModel, ReleasedMove
 from drlctl.runtime.config.factories import identify_code
 from drlctl.runtime.core.topology import Topology
@@ -47,7 +47,9 @@ from drlctl.runtime.errors import (
     InvalidRelease,
     describe_unknown_name,
 )
+from drlctl.runtime.host.software import SOFTWARE_VERSION
 from drlctl.runtime.messages import IDLE_PERIOD_S
+from drlctl.runtime.storage.measurements import measure_once
 from drlctl.site.releases import Order, ReleaseFolder, RolloutMode, read_site_key
 from drlctl.site.site_config import (
     apply_settings,
@@ -166,6 +168,21 @@ def publish(
             for line in list_changes(before, release.site_config).values():
                 tell(line)
         return release, folder.order(release.number, mode)
+
+
+def serves_network(site: Path, model_dir: Path) -> bool:
+    """Whether the site already serves a model of this name from the same ONNX file.
+
+    The model may have other samples, and so other variants.
+    """
+    folder = ReleaseFolder(site)
+    manifest = load_manifest(model_dir)
+    number = folder.find_present()
+    if not number or not manifest.source_hash:
+        return False
+
+    served = [one for one in folder.read(number).release.models if one.model == manifest.model]
+    return any(folder.manifest(one).source_hash == manifest.source_hash for one in served)
 
 
 def assign_policy_spec(target: str, site: Path, model_dirs: Sequence[Path]) -> dict[str, str]:
@@ -400,23 +417,35 @@ def _ensure_privacy(
     ]
     if not missing:
         return model
-    with TemporaryDirectory(prefix="drlctl-") as name:
-        try:
-            from drlctl.operate.privacy import attack_model
 
-            tell(
-                f"measuring what the partition points of {model.model} reveal of an image, which"
-                " may take minutes"
-            )
-            copy = shutil.copytree(folder.get_model_dir(model), Path(name) / "model")
-            attack_model(copy, lambda *_: None, variants=missing).store(copy)
-        except DrlctlError as exc:
-            tell(
-                f"under a privacy limit, {model.model} stays on the devices, because its partition"
-                f" points cannot be measured: {exc}"
-            )
-            return model
+    model_dir = folder.get_model_dir(model)
+    try:
+        similarities = measure_once(
+            ("privacy", SOFTWARE_VERSION, manifest, missing),
+            dict[str, tuple[float, ...]],
+            lambda: _attack(model.model, model_dir, missing, tell),
+        )
+    except DrlctlError as exc:
+        tell(
+            f"under a privacy limit, {model.model} stays on the devices, because its partition"
+            f" points cannot be measured: {exc}"
+        )
+        return model
+
+    with TemporaryDirectory(prefix="drlctl-") as name:
+        copy = shutil.copytree(model_dir, Path(name) / "model")
+        store_similarities(copy, similarities)
         return folder.add_model(copy)
+
+
+def _attack(
+    model: str, model_dir: Path, variants: Sequence[str], tell: Callable[[str], None]
+) -> dict[str, tuple[float, ...]]:
+    """For each variant, how well an image can be reconstructed at each partition point."""
+    from drlctl.operate.privacy import attack_model  # it imports torch
+
+    tell(f"measuring how much the partition points of {model} reveal; this may take minutes, once")
+    return attack_model(model_dir, lambda *_: None, variants=variants).similarities
 
 
 def _merge_moves(base: Release, move: ReleasedMove | None) -> tuple[ReleasedMove, ...]:

@@ -163,7 +163,7 @@ def _list_news(site: Path, order: Order, state: RolloutState, *, waited_s: float
     """The lines that describe how far an order has come, `waited_s` after the waiting began."""
     if state.order_id < order.id:  # the controller has not taken it up
         if waited_s > TAKEN_S:
-            return [f"release {order.number} waits for the controller of {site}; is it running?"]
+            return [f"waiting for the controller of {site} to begin the rollout; is it running?"]
         return []
 
     view = state.view
@@ -174,4 +174,4 @@ def _list_news(site: Path, order: Order, state: RolloutState, *, waited_s: float
     ]
     if view.candidate == order.number:
         return [view.news, *errors]
-    return [f"release {order.number} is in use, and is rolling out", *errors]
+    return [f"rolling out release {order.number}", *errors]

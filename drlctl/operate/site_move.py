@@ -1,4 +1,4 @@
-"""`drlctl move` hands the devices of one edge to another edge, for example before maintenance.
+"""`drlctl release --move` hands the devices of one edge to another, as before maintenance.
 
 move.py has the steps. This module finds the two edges by name, and publishes the release that makes
 the first send its devices away.

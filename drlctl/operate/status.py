@@ -6,6 +6,7 @@ import operator
 import time
 from collections.abc import Iterator, Mapping
 from contextlib import closing
+from threading import Event
 
 import msgspec
 from msgspec.structs import replace
@@ -22,15 +23,20 @@ from drlctl.runtime.messages import (
     StatusQuery,
     StatusReport,
 )
-from drlctl.runtime.messages.goals import SLO_INFEASIBLE, GoalSummary, summarise_goals
+from drlctl.runtime.messages.goals import GoalSummary, summarise_goals
 from drlctl.runtime.messages.health import Problem
 from drlctl.runtime.messages.route_map import RouteMap
+from drlctl.runtime.messages.verdict import SloVerdict, VerdictSummary, summarise_verdicts
 from drlctl.runtime.transport.frames import MAX_LIST_BYTES, from_frames, to_frames
 from drlctl.runtime.transport.session import RETRY_S, make_session_ids
 from drlctl.runtime.transport.sockets import Context, Poller
 
 REPLY_TIMEOUT_S = 2.0
 """Time in which a process must answer."""
+VERDICT_S = 10.0
+"""Longest wait for the machines to measure a model. Each variant takes a fraction of a second."""
+VERDICT_LOOK_S = 0.5
+"""Time between two queries during that wait."""
 
 
 class Silent(msgspec.Struct, frozen=True, kw_only=True, tag=True):
@@ -60,6 +66,20 @@ class SystemStatus(msgspec.Struct, frozen=True, kw_only=True):
     If it comes from the controller, it counts the requests of the last 10 s.
     """
     goals: tuple[GoalSummary, ...] = ()
+    verdicts: tuple[VerdictSummary, ...] = ()
+    """For each model, whether the worst device can meet the SLO."""
+
+    def describe_verdicts(self) -> list[str]:
+        """The lines of all SLO verdicts, and one that says if devices have given none."""
+        lines = [line for summary in self.verdicts for line in summary.describe()]
+        num_judged = max((summary.num_devices for summary in self.verdicts), default=0)
+        num_devices = max((report.num_devices for report in self.controllers.values()), default=0)
+        if num_devices > num_judged:
+            lines.append(
+                f"No SLO verdict from {num_devices - num_judged} of {num_devices} devices, which"
+                " are starting or need an upgrade."
+            )
+        return lines or ["No SLO verdict yet, because no device has reported."]
 
     @property
     def nodes(self) -> dict[str, StatusReport]:
@@ -145,11 +165,39 @@ class Questions:
         return None
 
 
-def fetch_slo_warnings(address: str, keys: str) -> list[str]:
-    """Ask a device or a controller whether the SLO is one that no machine can meet."""
+def wait_for_verdicts(
+    address: str, keys: str, *, needs_server: bool = False, stop: Event | None = None
+) -> list[str]:
+    """Ask a device or a controller for its SLO verdicts, and return their lines.
+
+    It waits up to VERDICT_S for the machines to measure the models, and then returns what is known.
+
+    Args:
+        address: The address of the device or the controller.
+        keys: The folder of the keys for it.
+        needs_server: Whether to wait for the device to reach a server too, as after its start.
+        stop: If given, it waits for a first reply until this is set.
+    """
+    until_s = time.monotonic() + VERDICT_S
+    pause = stop or Event()
     with Context(keys) as context, closing(Questions(context, {address: address})) as questions:
-        problems = questions.ask().problems
-    return [f"warning: {text}" for text in problems if text.startswith(SLO_INFEASIBLE)]
+        while not pause.is_set():
+            status = questions.ask(REPLY_TIMEOUT_S if stop is None else VERDICT_LOOK_S)
+            if stop is not None and not status.nodes:  # the node is still loading its models
+                until_s = time.monotonic() + VERDICT_S
+                continue
+
+            verdicts = [summary.worst for summary in status.verdicts]
+            is_settled = all(_is_settled(one, needs_server=needs_server) for one in verdicts)
+            if is_settled or time.monotonic() > until_s:
+                return status.describe_verdicts()
+            pause.wait(VERDICT_LOOK_S)
+    return []
+
+
+def _is_settled(verdict: SloVerdict, *, needs_server: bool) -> bool:
+    has_server = any(server.state != "unavailable" for server in verdict.servers)
+    return verdict.is_measured and (has_server or not needs_server)
 
 
 def build_status(processes: Mapping[str, ProcessReport]) -> SystemStatus:
@@ -168,16 +216,17 @@ def build_status(processes: Mapping[str, ProcessReport]) -> SystemStatus:
 
     controllers = [report for report in named.values() if isinstance(report, ControllerReport)]
     asked = {
-        name: report.goals
+        name: report
         for name, report in named.items()
         if isinstance(report, StatusReport) and report.tier == "device"
     }
 
-    # A controller's summary of the goals is better if it covers more devices than were asked.
-    goals = next(
-        (report.goals for report in controllers if report.num_devices > len(asked)),
-        summarise_goals(asked),
-    )
+    goals = summarise_goals({name: report.goals for name, report in asked.items()})
+    verdicts = summarise_verdicts({name: report.verdicts for name, report in asked.items()})
+    for controller in controllers:
+        if controller.num_devices > len(asked):  # its summaries cover more devices
+            goals, verdicts = controller.goals, controller.verdicts
+
     own = [problem for name, report in named.items() for problem in _judge_process(name, report)]
 
     # A node's own word is newer than the controller's.
@@ -192,7 +241,11 @@ def build_status(processes: Mapping[str, ProcessReport]) -> SystemStatus:
         problem.text for group in group_problems([*own, *told]).values() for problem in group
     )
     return SystemStatus(
-        processes=named, goals=goals, routes=_choose_route_map(named), problems=problems
+        processes=named,
+        goals=goals,
+        verdicts=verdicts,
+        routes=_choose_route_map(named),
+        problems=problems,
     )
 
 

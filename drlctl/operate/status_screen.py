@@ -35,7 +35,7 @@ SHOWN_DECISIONS = 8
 
 
 def print_status(status: SystemStatus, file: TextIO, since: str = "since the start") -> None:
-    """Print what is wrong, then nodes, links, routes, decisions and the controller.
+    """Print what is wrong, then SLO verdicts, nodes, links, routes, decisions and the controller.
 
     `since`: the time in which requests were counted.
     """
@@ -43,6 +43,7 @@ def print_status(status: SystemStatus, file: TextIO, since: str = "since the sta
     devices = [node for node in nodes if node.tier == "device"]
     has_map = len(status.routes.edges) > 1 or status.routes.num_devices > FEW_DEVICES
     blocks: list[Grid | list[str]] = [
+        status.describe_verdicts(),
         _tabulate_nodes(status),
         _tabulate_links(nodes, has_map=has_map),
     ]

@@ -47,7 +47,7 @@ def format_unit(unit: Unit, user: str) -> str:
         f"ExecStart={_quote_words(unit.command).replace('$', '$$')}",
         *(f"Environment={_quote_words([f'{name}={value}'])}" for name, value in variables.items()),
         f"BindPaths={_quote_words([unit.folder])}",
-        f"ReadWritePaths={_quote_words([unit.folder])}",
+        _format_own_folder(unit),
         *(
             f"BindReadOnlyPaths=-{_quote_words([path])}"
             for path in _list_readable(options)
@@ -64,6 +64,11 @@ def format_unit(unit: Unit, user: str) -> str:
 
     template = resources.files(__package__).joinpath("unit.service").read_text(encoding="utf-8")
     return template.format(name=unit.name, own="\n".join(own))
+
+
+def _format_own_folder(unit: Unit) -> str:
+    """The line of a unit file that names its folder. `is_installed` looks for it."""
+    return f"ReadWritePaths={_quote_words([unit.folder])}"
 
 
 def _list_readable(options: NodeOptions) -> list[Path]:
@@ -123,6 +128,25 @@ def install(units: Sequence[Unit], *, starts: bool = True) -> None:
             _restart(unit.file_name)
 
 
+def is_installed(unit: Unit) -> bool:
+    """Whether this host has the unit, and for the same folder."""
+    path = UNIT_DIR / unit.file_name
+    if not path.exists():
+        return False
+    return _format_own_folder(unit) in path.read_text(encoding="utf-8").splitlines()
+
+
+def disable(unit: Unit) -> None:
+    """Stop a unit, and keep it from starting at boot. Raises SystemFailure."""
+    _run_as_root("systemctl", "disable", "--now", "--quiet", unit.file_name)
+
+
+def uninstall(unit: Unit) -> None:
+    """Delete the file of a disabled unit. Raises SystemFailure."""
+    _run_as_root("rm", "--", str(UNIT_DIR / unit.file_name))
+    _run_as_root("systemctl", "daemon-reload")
+
+
 def _restart(name: str) -> None:
     """Restart a unit. If it does not start, show its log, which has the reason."""
     began_s = time.time()
@@ -138,8 +162,8 @@ def _restart(name: str) -> None:
             f"--unit={name}",
         )
         raise SystemFailure(
-            f"{name} has not started; its log is above. systemd tries again every 2 s, until `sudo"
-            f" systemctl disable --now {name}`"
+            f"{name} has not started; its log is above. systemd tries again every 2 s, until you"
+            " run `drlctl down`"
         ) from exc
 
 

@@ -132,7 +132,7 @@ class NamedPolicy:
             ):
                 if cut < self._action_set.exit_ends[decision.exit] and not node.reachable:
                     raise InvalidDecision(
-                        f"{decision.label()} needs the {tier}, which the device does not reach"
+                        f"{decision.label()} needs the {tier}, which the device cannot reach"
                     )
         return decision
 

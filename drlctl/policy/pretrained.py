@@ -38,15 +38,22 @@ from drlctl.runtime.artifacts.losses import (
     IMAGE_CODECS,
     find_techniques,
 )
+from drlctl.runtime.artifacts.manifest import load_manifest
+from drlctl.runtime.host.software import SOFTWARE_VERSION
 from drlctl.runtime.messages import Decision
 from drlctl.runtime.profiling.profile import Profile
 from drlctl.runtime.profiling.reference import build_reference_profile
+from drlctl.runtime.storage.measurements import measure_once
 from drlctl.runtime.transport.codecs import is_for_images
 
 log = logging.getLogger(__name__)
 
 SCENARIO = "local"
 """The scenario that gives deadline, objective and codecs by default."""
+NOTHING_TO_DEGRADE = (
+    "graceful degradation has no effect on %s, because it has no tested smaller variant; build some"
+    " from about 100 typical inputs with --samples FOLDER"
+)
 LEARNED_FIELDS = (
     "job",
     "queue_factors",
@@ -61,7 +68,7 @@ LEARNED_FIELDS = (
 def measure_reference(model_dir: Path, scenario: Scenario, policy_spec: str = "") -> Profile:
     """The reference profile of a built model, with the codecs that the scenario names or allows.
 
-    Raises UnknownModel.
+    It is measured once for each build of the model. Raises UnknownModel.
 
     If the scenario names no codecs for images, the profile has those that a model's build measures.
     For a `policy_spec` that is a class or an agent, it also has the default ones of the Gymnasium
@@ -73,9 +80,9 @@ def measure_reference(model_dir: Path, scenario: Scenario, policy_spec: str = ""
         if policy_spec and not find_heuristic(policy_spec):
             codecs += NO_TECHNIQUES.image_codecs
     named = filter(is_for_images, scenario.lossy.named)
-    return build_reference_profile(
-        model_dir, sorted({*codecs, *scenario.techniques.codecs, *named})
-    )
+    measured = sorted({*codecs, *scenario.techniques.codecs, *named})
+    key = ("reference", SOFTWARE_VERSION, load_manifest(model_dir), measured)
+    return measure_once(key, Profile, lambda: build_reference_profile(model_dir, measured))
 
 
 def pack_pretrained_bundle(
@@ -209,11 +216,7 @@ def _warn_of_unused_settings(
         used.add(CONFIDENT_EXITS)
 
     if lossy.under_pressure and not used:
-        log.warning(
-            "graceful degradation has no effect on %s, which has no measured variant; add it"
-            " again with --unlabelled",
-            model,
-        )
+        log.warning(NOTHING_TO_DEGRADE, model)
     for name in dict.fromkeys(lossy.named):
         if name != ALL_TECHNIQUES and name not in used:
             log.warning(

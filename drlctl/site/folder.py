@@ -8,6 +8,7 @@ models/         the folder of each released model, with its examples
 measured/       speeds, links and load, as the nodes have reported them
 jobs/           the rounds of each model's last training job
 node/           the node beside the controller, as the folder of any other machine
+pid             the process id of `drlctl init` while that runs in the foreground
 up/site/        the site of `drlctl up` while that runs, with further nodes in node-NAME/
 
 A file NAME.spare is a second copy of NAME.json. Commands on the controller's host write into the
@@ -28,11 +29,12 @@ from drlctl.runtime.storage.files import get_models_dir
 
 NODE_NAME = "node"
 RELEASES_NAME = "releases"
+UP_NAME = "up"
 LEAST_FREE_BYTES = 16 << 20
 
 
 def get_lasting_site_dir() -> Path:
-    """The default folder of `drlctl init` and `serve`.
+    """The default folder of `drlctl init`.
 
     It is $DRLCTL_SITE, or else `site` beside the folder of the user's models.
     """
@@ -41,7 +43,7 @@ def get_lasting_site_dir() -> Path:
 
 def get_temporary_site_dir() -> Path:
     """The folder of the site of `drlctl up`, which occupies the folder above it."""
-    return get_lasting_site_dir() / "up" / "site"
+    return get_lasting_site_dir() / UP_NAME / "site"
 
 
 def find_site_dir() -> Path:

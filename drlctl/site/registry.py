@@ -3,7 +3,7 @@
 It also knows which change each machine has confirmed.
 
 The daemon passes each query to `answer`. Once a second it calls `follow`, and sends the memberships
-that `take_changes` returns. Commands such as `drlctl remove` only edit members.json, and the
+that `take_changes` returns. Commands such as `drlctl token` only edit members.json, and the
 registry notices that the file has changed.
 
 Each change of the site has a number, and a machine confirms a change by reporting that number. A
@@ -217,7 +217,8 @@ class Registry:
                 )
             elif name not in heard:
                 advice = (
-                    f"if that lasts, check its power and network, or run `drlctl remove {name}`"
+                    "if that lasts, check its power and network, or run `drlctl token revoke"
+                    f" --member {name}`"
                 )
                 yield blame("down", name, f"has joined, but does not report; {advice}")
             if self.is_ahead(machine.key):

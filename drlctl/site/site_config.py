@@ -18,6 +18,7 @@ from typing import Any
 
 import msgspec
 import tomli_w
+from msgspec.structs import replace
 
 from drlctl.envs.lossy import translate_renamed_keys
 from drlctl.envs.scenario import Scenario, decode_scenario, extend_tables, merge_tables
@@ -33,6 +34,7 @@ COPY_NAME = "description.toml"
 """The file with the configuration on a trainer's host, which has no releases."""
 BASE: Tables = {"extends": "local"}
 LABORATORY_KEYS = (
+    "fixed_keys",
     "workload.*rate_per_s",
     "workload.calm_s",
     "workload.burst_s",
@@ -159,8 +161,11 @@ def drop_unreadable_keys(before: str, after: str) -> str:
 
 
 def format_site_config(scenario: Scenario) -> str:
-    """The shortest text for which `parse_site_config` and `load_scenario` give this scenario."""
-    return tomli_w.dumps(_shorten(scenario))
+    """The shortest text for which `parse_site_config` and `load_scenario` give this scenario.
+
+    It has no `fixed_keys`, because a site stretches nothing, and older nodes do not know that key.
+    """
+    return tomli_w.dumps(_shorten(replace(scenario, fixed_keys=())))
 
 
 def rename_old_keys(text: str) -> str:

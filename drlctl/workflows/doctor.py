@@ -89,7 +89,10 @@ def _check_packages(extra: str) -> Check:
     if all(found.values()):
         return Check(name=name, verdict="ok", detail=detail)
     return Check(
-        name=name, verdict="warn" if extra else "fail", detail=detail, fix=f"drlctl install {extra}"
+        name=name,
+        verdict="warn" if extra else "fail",
+        detail=detail,
+        fix=f"drlctl doctor --install {extra}",
     )
 
 
@@ -105,7 +108,7 @@ def _check_inference() -> Check:
             name="inference",
             verdict="fail",
             detail=f"cannot import onnxruntime: {exc}",
-            fix="drlctl install",
+            fix="drlctl doctor --install",
         )
 
     available = ort.get_available_providers()

@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import shlex
 import shutil
+import socket
 from collections.abc import Iterator, Sequence
 from pathlib import Path
 
@@ -15,14 +16,16 @@ from PIL import Image
 
 from drlctl.agents.learned.bundle import Bundle
 from drlctl.console.output import ProgressLine
-from drlctl.envs.scenario import Scenario, list_shipped_scenarios, load_scenario
+from drlctl.envs.scenario import Scenario, load_scenario, override_settings
 from drlctl.frontends.inference_protocol import encode_outputs
+from drlctl.http_server.server import parse_host_port
+from drlctl.operate.local_site import find_free_port
 from drlctl.runtime.artifacts.examples import load_examples
 from drlctl.runtime.artifacts.manifest import Manifest, load_manifest
+from drlctl.runtime.errors import InvalidConfig
 from drlctl.runtime.inference.own_inputs import OwnInputs
 from drlctl.runtime.models.build import ensure_model, ensure_models
 from drlctl.site.folder import get_temporary_site_dir, occupy
-from drlctl.workflows.modelling.building import resolve_models
 from drlctl.workflows.profiles.profiling import adapt_to_model
 
 
@@ -31,17 +34,16 @@ def choose_scenario(
 ) -> Scenario:
     """The scenario with all its models, which are built if needed.
 
-    The model of the bundle is the first.
+    `models` are names. The model of the bundle comes first.
 
-    By default, a policy runs in the scenario that it was trained for, and an application's model at
-    the speed of this host.
+    Without the `name` of a scenario, a model or a bundle runs at the real speed of this host, and a
+    bundle keeps the objective that it was trained for.
     """
-    default = "local" if models and trained is None else "congested"
-    if trained is not None and trained.manifest.provenance.scenario in list_shipped_scenarios():
-        default = trained.manifest.provenance.scenario
+    scenario = load_scenario(name or ("local" if models or trained else "congested"))
+    if trained is not None and not name:
+        scenario = replace(scenario, objective=trained.manifest.cost_model.objective)
+    scenario = override_settings(scenario, settings)
 
-    scenario = load_scenario(name or default, settings=settings)
-    models = resolve_models(models)
     if trained is not None:
         models = [trained.manifest.cost_model.model, *models]
 
@@ -67,6 +69,26 @@ def occupy_temporary_site() -> Iterator[Path]:
             yield folder
         finally:
             shutil.rmtree(folder, ignore_errors=True)
+
+
+def choose_http_address(http: str) -> str:
+    """The HOST:PORT for requests, with a free port in place of 0.
+
+    Raises InvalidConfig if the port is in use.
+    """
+    host, port = parse_host_port(http)
+    if not port:
+        return f"{http.rpartition(':')[0]}:{find_free_port()}"
+
+    family = socket.AF_INET6 if ":" in host else socket.AF_INET
+    try:
+        socket.create_server((host, port), family=family).close()
+    except OSError as exc:
+        raise InvalidConfig(
+            f"cannot listen on {http}: {exc.strerror}; choose another address with"
+            " --http, such as 127.0.0.1:8080"
+        ) from exc
+    return http
 
 
 def name_inputs(inputs: list[np.ndarray], manifest: Manifest) -> dict[str, np.ndarray]:

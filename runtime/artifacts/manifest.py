@@ -668,6 +668,20 @@ def name_segment(start: int, stop: int, exit: int | None = None) -> str:
     return f"{start}-{stop}x{exit}"
 
 
+def store_similarities(directory: Path, similarities: dict[str, tuple[float, ...]]) -> None:
+    """Write `reconstruction_ssim` of some variants into a model's manifest.
+
+    Devices use it to limit what leaves them.
+    """
+    manifest = load_manifest(directory)
+    measured = {
+        name: msgspec.structs.replace(manifest.variants[name], reconstruction_ssim=values)
+        for name, values in similarities.items()
+    }
+    variants = manifest.variants | measured
+    write_manifest(msgspec.structs.replace(manifest, variants=variants), directory)
+
+
 def write_manifest(manifest: Manifest, directory: Path) -> None:
     """Write a model directory's manifest atomically."""
     write_json(directory / MANIFEST_NAME, manifest)

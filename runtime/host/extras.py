@@ -22,6 +22,18 @@ EXTRAS = {
     "video": ("av",),
 }
 """Extra -> the packages it installs, by import name."""
+FEATURES = {
+    "site": "model building",
+    "train": "PyTorch",
+    "report": "plotting",
+    "otel": "OpenTelemetry",
+    "mdns": "mDNS",
+    "tensorboard": "TensorBoard",
+    "ray": "Ray",
+    "pettingzoo": "PettingZoo",
+    "hub": "Hugging Face",
+}
+"""Extra -> what error messages call it, if that is not its name."""
 
 
 @contextmanager
@@ -48,13 +60,15 @@ def require(*extras: str) -> None:
     """
     missing = [extra for extra in extras if not is_installed(extra)]
     if missing:
-        raise make_extra_error("this", *missing)
+        raise make_extra_error("this command", *missing)
 
 
 def make_extra_error(what: str, *extras: str) -> MissingExtra:
     """Make the error that says that `what`, such as "building a model", needs these extras."""
+    missing = " and ".join(FEATURES.get(extra, extra) for extra in extras)
     return MissingExtra(
-        f"{what} needs the extra {' and '.join(extras)}: drlctl install {' '.join(extras)}"
+        f"{what} needs {missing} support, which is not installed; run `drlctl doctor --install"
+        f" {' '.join(extras)}`"
     )
 
 

@@ -27,12 +27,13 @@ from drlctl.runtime.messages.common import (
     Tier,
 )
 from drlctl.runtime.messages.feedback import Drift
-from drlctl.runtime.messages.goals import GoalSummary, GoalViews, InfeasibleSlo
+from drlctl.runtime.messages.goals import GoalSummary, GoalViews
 from drlctl.runtime.messages.health import Condition, Problem
 from drlctl.runtime.messages.releases import PolicyView, ReleaseView, RolloutView
 from drlctl.runtime.messages.requests import Receipt
 from drlctl.runtime.messages.route_map import RouteMap, RouteReports
 from drlctl.runtime.messages.telemetry import LinkView, NodeTelemetry
+from drlctl.runtime.messages.verdict import SloVerdicts, VerdictSummary
 
 
 class Ping(Tagged, kw_only=True, omit_defaults=True):
@@ -220,7 +221,8 @@ class StatusReport(Tagged, kw_only=True):
     condition: Condition = Condition()
     timeout_s: NotNegative = 0.0
     """Of a device: the timeout that goes with `deadline_s`."""
-    infeasible_slo: InfeasibleSlo | None = None
+    verdicts: SloVerdicts = ()
+    """Of a device with an SLO: whether it can meet it with each model."""
 
 
 class ControllerReport(Tagged, kw_only=True):
@@ -252,3 +254,4 @@ class ControllerReport(Tagged, kw_only=True):
     routes: RouteMap = RouteMap()
     """The routes of all the controller's devices, with their recent requests."""
     goals: tuple[GoalSummary, ...] = ()
+    verdicts: tuple[VerdictSummary, ...] = ()

@@ -25,12 +25,13 @@ from drlctl.runtime.messages.common import (
     Status,
     Tagged,
 )
-from drlctl.runtime.messages.goals import GoalViews, InfeasibleSlo
+from drlctl.runtime.messages.goals import GoalViews
 from drlctl.runtime.messages.health import Condition
 from drlctl.runtime.messages.releases import Digest, PolicyView, ReleaseView
 from drlctl.runtime.messages.requests import Decision
 from drlctl.runtime.messages.route_map import RouteReports
 from drlctl.runtime.messages.telemetry import LinkView, NodeTelemetry, Observation
+from drlctl.runtime.messages.verdict import SloVerdicts
 
 MAX_ENDED = 32
 """Most requests in a report. The controller answers nobody while it reads one."""
@@ -182,7 +183,7 @@ class DeviceReport(Tagged, kw_only=True):
     num_in_flight: Count = 0
     slo_totals: tuple[Count, Count] | None = None
     """The requests on time and the misses since the device's start, also those in no report."""
-    infeasible_slo: InfeasibleSlo | None = None
+    verdicts: SloVerdicts = ()
 
     @property
     def origins_by_id(self) -> dict[int, DecisionOrigin]:

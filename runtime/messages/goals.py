@@ -16,7 +16,7 @@ from typing import Annotated, Literal, get_args
 import msgspec
 
 from drlctl.runtime.config.parsing import Config
-from drlctl.runtime.messages.common import Count, Fraction, Name, NotNegative, Positive
+from drlctl.runtime.messages.common import Count, Fraction, NotNegative, Positive
 
 GoalState = Literal["met", "at risk", "violated"]
 GOAL_STATES: tuple[GoalState, ...] = get_args(GoalState)
@@ -30,7 +30,6 @@ GOAL_TITLES = {
 }
 MAX_NOTE_CHARS = 200
 MAX_AUDIT_VIEWS = 8
-SLO_INFEASIBLE = "SLO infeasible"
 
 
 class Goals(Config, kw_only=True):
@@ -144,23 +143,6 @@ class GoalView(msgspec.Struct, frozen=True, array_like=True):
 
 
 GoalViews = Annotated[tuple[GoalView, ...], msgspec.Meta(max_length=len(GOAL_NAMES))]
-
-
-class InfeasibleSlo(msgspec.Struct, frozen=True):
-    """A model for which none of a device's machines can meet the SLO."""
-
-    model: Name
-    slo_s: NotNegative
-    least_s: NotNegative
-    """The estimated latency on the fastest machine, when that is idle."""
-
-    def describe(self, device: str) -> str:
-        """A sentence with the figures and the remedies."""
-        return (
-            f"{SLO_INFEASIBLE} on {device}: {self.model} needs {self.least_s * 1e3:.1f} ms or more"
-            f" on the fastest machine, but the SLO is {self.slo_s * 1e3:g} ms; raise it with"
-            " `drlctl release --slo`, serve cheaper variants (`--degrade`), or add a faster server"
-        )
 
 
 class GoalSummary(msgspec.Struct, frozen=True):

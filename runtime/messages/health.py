@@ -13,7 +13,7 @@ from drlctl.runtime.messages.common import Count
 
 MAX_ERROR_CHARS = 500
 Error = Annotated[str, msgspec.Meta(max_length=MAX_ERROR_CHARS)]
-UNREACHED = "does not reach the {}; check that it runs, and the network"
+UNREACHED = "cannot connect to the {}; is it running, and is its port open?"
 """The text of a fault of the kind `link`, after the node's name.
 
 It takes the peer, such as "cloud".
@@ -41,7 +41,7 @@ PROBLEM_KINDS: tuple[ProblemKind, ...] = get_args(ProblemKind)
 
 
 class Problem(msgspec.Struct, frozen=True):
-    """Something that the owner should know or mend."""
+    """Something that the owner should know or fix."""
 
     kind: ProblemKind
     machine: str

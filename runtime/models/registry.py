@@ -43,6 +43,8 @@ class Addition(msgspec.Struct, frozen=True):
 
     origin: str
     options: ModelOptions
+    samples_sha256: str = ""
+    """The hash of the files in `options.samples`; empty without them."""
 
 
 class _NameFile(msgspec.Struct, frozen=True, kw_only=True):

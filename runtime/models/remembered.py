@@ -5,6 +5,7 @@ from __future__ import annotations
 import hashlib
 import os
 from collections.abc import Iterable, Sequence
+from pathlib import Path
 from typing import Any, TypeVar
 
 import msgspec
@@ -19,6 +20,7 @@ from drlctl.runtime.models.added.sources import (
 )
 from drlctl.runtime.models.datasets.built_in import BUILT_IN
 from drlctl.runtime.models.registry import list_names, read_addition, read_known_spec, read_source
+from drlctl.runtime.models.spec.fingerprints import hash_data
 from drlctl.runtime.models.spec.options import ModelOptions
 from drlctl.runtime.models.spec.settings import OPTION, Settings, update_origins
 from drlctl.runtime.models.spec.zoo import ModelSpec
@@ -74,13 +76,13 @@ def recall_options(name: str, named: ModelOptions, reset: Sequence[str] = ()) ->
     addition = read_addition(name)
     kept = addition.options if addition else _infer_options(spec)
 
-    if kept.data and (named.unlabelled or named.example):  # the labels have named the classes
+    if kept.data and (named.samples or named.example):  # the labels have named the classes
         labelled = replace(
             kept.settings, prediction_type=spec.prediction_type, classes=spec.classes or None
         )
         kept = replace(kept, settings=labelled)
-    if named.data or named.unlabelled or named.example:  # they exclude each other
-        kept = replace(kept, data="", unlabelled="", example="")
+    if named.data or named.samples or named.example:  # they exclude each other
+        kept = replace(kept, data="", samples="", example="")
     if named.shape:
         kept = replace(kept, further_inputs={})
     settings = _leave_out(kept.settings, [*select_given(named.settings), *reset])
@@ -104,11 +106,41 @@ def make_portable(options: ModelOptions, spec: ModelSpec) -> ModelOptions:
         options,
         name="",
         data=_make_absolute(options.data),
-        unlabelled=_make_absolute(options.unlabelled),
+        samples=_make_absolute(options.samples),
         example=options.example and (spec.example or ""),
         weights=spec.weights or "",
         other_models=tuple(others),
     )
+
+
+def hash_samples(samples: str) -> str:
+    """The hash of the samples in a folder or a file; empty if there is no such path."""
+    return hash_data(Path(samples)) if os.path.exists(samples) else ""
+
+
+def has_samples(name: str, samples: str) -> bool:
+    """Whether a model was added with exactly these samples."""
+    addition = read_addition(name)
+    if addition is None or not addition.samples_sha256:
+        return False
+    return addition.samples_sha256 == hash_samples(samples)
+
+
+def find_source(name: str) -> str:
+    """The ONNX file or hub model from which a model was added.
+
+    The result is empty if there is none, or if that file or the model has changed since.
+    """
+    addition = read_addition(name)
+    source = read_source(name)
+    if addition is None or source is None:
+        return ""
+
+    # A hub model's fingerprint is its name with the revision.
+    for target in (source.fingerprint, addition.origin):
+        if is_source(target) and fingerprint_source(target) == source.fingerprint:
+            return target
+    return ""
 
 
 def select_given(options: msgspec.Struct) -> dict[str, Any]:
@@ -150,7 +182,7 @@ def _infer_options(spec: ModelSpec) -> ModelOptions:
             **{name: value for name, value in values.items() if origins.get(name) == OPTION}
         ),
         data=dataset if spec.has_labels else "",
-        unlabelled="" if spec.has_labels else dataset,
+        samples="" if spec.has_labels else dataset,
         example=spec.example or "",
         weights=spec.weights or "",
         has_exits=spec.has_exits,

@@ -152,7 +152,7 @@ class TrainingAccess(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_f
         if spec.source in self.own_data:
             raise NotAllowed(
                 f"the examples of {spec.source!r} stay on this node: train on them with `drlctl fit"
-                " --model NAME`"
+                " NAME`"
             )
         if spec.source not in self.data:
             raise NotAllowed(

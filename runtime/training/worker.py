@@ -201,7 +201,7 @@ class TrainingWorker(JobThread[TrainingTask, TrainingResult]):
         try:
             self._trainer, hardware = self._make_trainer(task)
         except ModuleNotFoundError as exc:
-            raise make_extra_error(f"this node has no {exc.name}, and training", "train") from exc
+            raise make_extra_error("training on this node", "train") from exc
 
         prepared: Prepared = self._trainer.prepared
         num_bytes = np.dtype(np.float32).itemsize * (

@@ -32,14 +32,12 @@ from tests.support.live.processes import ENVIRONMENT, run_cli
 pytestmark = pytest.mark.slow
 
 COMMANDS = (
-    "demo", "doctor", "install", "profile", "train", "fit", "up", "init", "serve", "join", "token",
-    "remove", "release", "rollback", "move", "status", "infer", "frigate", "evaluate", "report",
-    "study", "models",
+    "up", "demo", "models", "doctor", "init", "join", "token", "release", "rollback", "status",
+    "down", "infer", "frigate", "train", "evaluate", "profile", "fit", "study",
 )  # fmt: skip
 
 
-def test_help_lists_every_command_and_exit_code() -> None:
-    """`drlctl --help` lists all commands and exit codes."""
+def test_help_lists_every_command() -> None:
     shown = run_cli("--help")
     assert shown.returncode == 0
     listed = re.findall(r"^  ([a-z]+)  +([A-Z].*)$", shown.stdout, re.MULTILINE)
@@ -47,7 +45,6 @@ def test_help_lists_every_command_and_exit_code() -> None:
     assert all(summary.endswith(".") and "..." not in summary for _, summary in listed)
     assert re.findall(r"^([A-Z].*):$", shown.stdout, re.MULTILINE) == ["Options", *GROUPS]
     assert max(map(len, shown.stdout.splitlines())) <= 80
-    assert all(f"{code}  {meaning}" in shown.stdout for code, meaning in EXIT_CODES.items())
 
 
 @pytest.mark.parametrize("command", COMMANDS)
@@ -124,7 +121,7 @@ def test_every_error_has_a_documented_exit_code() -> None:
 CASES = {
     "unknown scenario": (78, ("up", "no-such-scenario")),
     "unknown scenario, profile": (78, ("profile", "no-such-scenario")),
-    "unknown scenario, demo": (78, ("demo", "--scenario", "no-such-scenario")),
+    "unknown scenario, demo": (78, ("demo", "no-such-scenario")),
     "bad scenario": (78, ("up", "{bad_scenario}")),
     "no bundle": (65, ("serve", "{tmp}/nothing")),
     "bad bundle": (65, ("serve", "{bad_bundle}")),
@@ -136,7 +133,7 @@ CASES = {
     "bad http": (78, ("serve", "{bundle}", "--http", "nonsense")),
     "no profile": (65, ("train", "--profile", "{tmp}/nothing.json")),
     "bad profile": (65, ("evaluate", "--profile", "{bad_scenario}")),
-    "no run": (65, ("report", "{tmp}")),
+    "no run": (65, ("evaluate", "--report", "{tmp}")),
     "nobody there": (69, ("infer", "{image}")),
     "nobody at that address": (69, ("infer", "{image}", "--address", "tcp://127.0.0.1:1")),
     "no such command": (2, ("launch",)),
@@ -188,8 +185,8 @@ def test_exit_codes(what: str, tmp_path: Path, bundle_path: Path, run_here: RunH
         (
             ("up", "celular"),
             (
-                "unknown scenario 'celular'; did you mean 'cellular'? There is aggregation, calm,"
-                " cellular, "
+                "unknown model or scenario 'celular'; did you mean 'cellular'? There is"
+                " aggregation, calm, cellular, "
             ),
         ),
         (
@@ -335,7 +332,7 @@ def test_debug_shows_where_it_happened(tmp_path: Path) -> None:
 
 def test_an_interrupt_ends_with_130_and_no_traceback(tmp_path: Path) -> None:
     """Ctrl-C ends a command with exit code 130 and without a traceback."""
-    pipe = tmp_path / "pipe"
+    pipe = tmp_path / "pipe.toml"
     os.mkfifo(pipe)
     command = [sys.executable, "-m", "drlctl", "profile", str(pipe)]
     with subprocess.Popen(
@@ -353,7 +350,7 @@ def test_an_interrupt_ends_with_130_and_no_traceback(tmp_path: Path) -> None:
 
 def test_sigterm_ends_with_143(tmp_path: Path) -> None:
     """SIGTERM ends a command with exit code 143 and a message."""
-    pipe = tmp_path / "pipe"
+    pipe = tmp_path / "pipe.toml"
     os.mkfifo(pipe)
     command = [sys.executable, "-m", "drlctl", "profile", str(pipe)]
     with subprocess.Popen(

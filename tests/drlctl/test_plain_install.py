@@ -70,8 +70,8 @@ def test_an_onnx_file_is_added_and_served(tmp_path: Path) -> None:
     assert added["variants"]["fp32"]["accuracy"] == [1.0]
     assert "no layer gains time" in output("models", "show", "net")
     assert added["version"] in output("models", "list", "--wide")
-    with up(tmp_path, "calm", "--model", "net"):
-        response = json.loads(output("infer", f"{images}/red/0.png", "--deadline", "30", "--json"))
+    with up(tmp_path, "calm", "net"):
+        response = json.loads(output("infer", f"{images}/red/0.png", "--deadline", "30s", "--json"))
 
     assert (response["prediction"], response["exact"], response["produced_by"]) == (
         "red",
@@ -98,7 +98,7 @@ def test_a_machine_joins_without_the_extra_site(
         (tmp_path / "site" / "sitecustomize.py").write_text(
             SITE.replace('"torch",', '"torch", "onnx", "scipy", "numba", "matplotlib",')
         )
-        assert "needs the extra site" in run_cli("models", "add", str(file)).stderr
+        assert "doctor --install site" in run_cli("models", "add", str(file)).stderr
         with running(
             tmp_path / "pi",
             "join",
@@ -112,7 +112,7 @@ def test_a_machine_joins_without_the_extra_site(
         ) as device:
             assert "ready" in device.stdout.readline(), (tmp_path / "pi" / "log").read_text()
             for command, text in (
-                (("infer", f"{images}/red/0.png", "--deadline", "30"), "red"),
+                (("infer", f"{images}/red/0.png", "--deadline", "30s"), "red"),
                 (("status",), "pi"),
                 (("doctor",), "site"),
             ):
@@ -148,7 +148,7 @@ def test_another_model_is_served_as_a_variant(
         "colours",
     )
     red = Path(images, "test", "red", "0.png")
-    with up(tmp_path, "calm", "--model", "colours"), Client() as client:
+    with up(tmp_path, "calm", "colours"), Client() as client:
         for cuts in ("d0-e0", "d1-e1", "d0-e0 jpeg75"):
             small = client.infer(red, decision=f"small x0 {cuts}", deadline_s=30)
             assert (small.prediction, small.exact) == ("blue", False)
@@ -172,7 +172,7 @@ def test_a_pytorch_network_names_the_missing_extra(arguments: tuple[str, ...]) -
     done = run_cli("models", *arguments)
     assert done.returncode == MissingExtra.exit_code
     assert done.stderr.startswith("error: ")
-    assert "needs the extra train" in done.stderr
+    assert "doctor --install train" in done.stderr
     assert "Traceback" not in done.stderr
 
 

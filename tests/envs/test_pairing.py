@@ -151,7 +151,7 @@ def with_background() -> Scenario:
             with_codec(),
             InvalidProfile,
             (
-                r"'int8\+zstd', which was not profiled on 'fp32'; .*drlctl profile calm --model"
+                r"'int8\+zstd', which was not profiled on 'fp32'; .*drlctl profile digits-cnn calm"
                 r" digits-cnn"
             ),
         ),
@@ -194,7 +194,7 @@ def test_profiles_of_version_0_1_work_with_their_scenario() -> None:
     assert pair(congested, earlier) == (congested, earlier)
     with pytest.raises(
         InvalidProfile,
-        match=r"earlier version; measure a new one with `drlctl profile levels --model digits-cnn`",
+        match=r"earlier version; measure a new one with `drlctl profile digits-cnn levels`",
     ):
         pair(load_scenario("levels"), earlier)
 

@@ -193,7 +193,10 @@ def test_remove_names_an_absent_machine_which_hears_of_it_later(
     box = site.machines["box"]
     box.has_link = False
     box.disconnect()
-    assert "NOT CONFIRMED by box" in invoke_cli("remove", "pi", "--site", site.folder).stderr
+    assert (
+        "NOT CONFIRMED by box"
+        in invoke_cli("token", "revoke", "--member", "pi", "--site", site.folder).stderr
+    )
     assert box.peers == {"pi"}
     box.has_link = True
     site.pass_time(1)

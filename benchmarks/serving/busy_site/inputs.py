@@ -35,7 +35,7 @@ IMAGES = {
     "examples": (100, 256, 85),
 }
 """Folder -> the number of its images, their side and their JPEG quality."""
-PREPROCESSING = "--unlabelled examples --fit stretch --interpolation bilinear"
+PREPROCESSING = "--samples examples --fit stretch --interpolation bilinear"
 OPTIONS = {
     "classifier": PREPROCESSING,
     "detector": f"{PREPROCESSING} --variants fp32 --boxes yolov8 --mean 0 --std 1",

@@ -262,7 +262,7 @@ class DrlctlSystem:
         wanted = [*situation.servers[1:], *situation.devices]
         for name in set(self._joined) - set(wanted):
             machines.stop(name)
-            self.run("remove", name)
+            self.run("token", "revoke", "--member", name)
 
         for name in set(wanted) - set(self._joined):
             tier = "edge" if name in situation.servers else "device"

@@ -99,7 +99,7 @@ def _add_model(work: Path, files: Sequence[Path]) -> None:
 
 def describe_model(work: Path) -> str:
     """The arguments of `drlctl models add`."""
-    return f"{work}/{MODEL}.onnx --name {MODEL} --unlabelled {work}/{MODEL}-samples {PREPROCESSING}"
+    return f"{work}/{MODEL}.onnx --name {MODEL} --samples {work}/{MODEL}-samples {PREPROCESSING}"
 
 
 def _write_shop_model(

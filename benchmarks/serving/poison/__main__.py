@@ -78,7 +78,7 @@ def main() -> None:
         drlctl = [sys.executable, "-m", "drlctl"]
         model, examples = write_model(Path(folder))
         subprocess.run(
-            [*drlctl, "models", "add", model, "--unlabelled", examples, "--variants", "fp32"],
+            [*drlctl, "models", "add", model, "--samples", examples, "--variants", "fp32"],
             check=True,
             capture_output=True,
         )
@@ -86,7 +86,7 @@ def main() -> None:
         url = f"http://{address}/v2/models/double/infer?deadline_s={given.deadline_s}"
         settings = [f"--logs={folder}"] + [f"--set=topology.{tier}.cores=1" for tier in TIERS]
         with subprocess.Popen(
-            [*drlctl, "up", "--model", "double", "--http", address, *settings],
+            [*drlctl, "up", "double", "--http", address, *settings],
             stdout=subprocess.PIPE,
         ) as site:
             try:

@@ -66,7 +66,7 @@ class ReceivedModels:
         ]
         details = {
             "sha256": hashlib.sha256(content).hexdigest(),
-            "to_offload": f"{shlex.join(add)} --unlabelled IMAGES",
+            "to_offload": f"{shlex.join(add)} --samples IMAGES",
         }
         log_state(
             "Frigate's model is loaded; it runs here, without offloading, if the device lacks it",

@@ -45,6 +45,9 @@ from drlctl.runtime.models.registry import (
 from drlctl.runtime.models.remembered import (
     choose_name,
     choose_origin,
+    find_source,
+    has_samples,
+    hash_samples,
     make_portable,
     merge_options,
     recall_options,
@@ -174,7 +177,11 @@ def add_model(
         )
     spec = replace(add_spec(target, options, named), other_models=others)
     source = ModelSource(fingerprint_source(target)) if is_source(target) else None
-    addition = Addition(choose_origin(target, spec.name), make_portable(options, spec))
+    addition = Addition(
+        choose_origin(target, spec.name),
+        make_portable(options, spec),
+        hash_samples(options.samples),
+    )
     return report(build_own(spec, progress, source, addition))
 
 
@@ -202,10 +209,11 @@ def _complete_options(target: str, named: ModelOptions, reset: Sequence[str]) ->
     return replace(merge_options(kept, named), name=name)
 
 
-def resolve_model(target: str) -> str:
+def resolve_model(target: str, samples: str = "") -> str:
     """The name of the model that a user means.
 
-    An ONNX file or hub model is prepared at its first use, and again if the file changes.
+    An ONNX file or hub model is prepared at its first use, and again if the file changes. With
+    `samples`, it is also prepared again unless it already has these samples.
 
     A model that `drlctl models add` has made from the same file is used with its options. Assumed
     settings are printed every time.
@@ -213,31 +221,66 @@ def resolve_model(target: str) -> str:
     of unknown origin, and like `add_model`.
     """
     if not is_source(target):
+        if samples and not has_samples(target, samples):
+            _prepare(_find_source_for_samples(target), ModelOptions(name=target, samples=samples))
         return target
+
     name = choose_name(target)
     folder = find_folder(name)
     source = read_source(name)
-    if not (folder and source and source.fingerprint == fingerprint_source(target)):
+    is_current = folder and source and source.fingerprint == fingerprint_source(target)
+    if not is_current or (samples and not has_samples(name, samples)):
         if folder and (source is None or read_addition(name) is None):
-            if target == name:  # such as resnet.onnx, which is also that model's name
+            if (
+                target == name and not samples
+            ):  # such as resnet.onnx, which is also that model's name
                 return name
             raise InvalidConfig(
                 f"preparing {target} would replace your model {name!r}, which may come from another"
                 f" file or have been changed since; give {name} to use that model, or run `drlctl"
                 f" models add {target}`, perhaps with another --name"
             )
-        note(f"preparing {target} as the model {name}; later commands reuse it")
-        with ProgressLine() as progress:
-            add_model(target, ModelOptions(), progress)
+        _prepare(target, ModelOptions(name=name, samples=samples))
 
     manifest = load_manifest(ensure_model(name))
     note(*manifest.warnings, *describe_assumptions(manifest))
     return name
 
 
-def resolve_models(targets: Iterable[str]) -> list[str]:
-    """`resolve_model` for each. It also raises InvalidConfig if two would get the same name."""
-    names = list(map(resolve_model, dict.fromkeys(targets)))
+def _prepare(source: str, options: ModelOptions) -> None:
+    note(f"preparing {source} as the model {options.name}; later commands reuse it")
+    with ProgressLine() as progress:
+        add_model(source, options, progress)
+
+
+def _find_source_for_samples(name: str) -> str:
+    """The file or hub model from which a model can be prepared again. Raises InvalidConfig."""
+    if name in ZOO:
+        raise InvalidConfig(f"{name} comes with its own data and variants; leave out --samples")
+
+    source = find_source(name)
+    if not source:
+        raise InvalidConfig(
+            f"--samples needs the file that {name} was added from, but it is unknown, missing or"
+            " has changed; give the ONNX file instead of the name, or use `drlctl models add`"
+        )
+    return source
+
+
+def resolve_models(targets: Iterable[str], samples: str = "") -> list[str]:
+    """`resolve_model` for each.
+
+    It also raises InvalidConfig if two would get the same name, and for samples without exactly one
+    model.
+    """
+    targets = list(dict.fromkeys(targets))
+    if samples and len(targets) != 1:
+        raise InvalidConfig(
+            f"--samples needs exactly one model, got {', '.join(targets) or 'none'}; name the model"
+            " that the samples are for"
+        )
+
+    names = [resolve_model(target, samples) for target in targets]
     if len(set(names)) < len(names):
         raise InvalidConfig(
             f"each model needs a name of its own, got {names}; give one with `drlctl models add"

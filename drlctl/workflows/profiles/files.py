@@ -137,7 +137,7 @@ def _check_model(profile: Profile) -> None:
 
     raise InvalidProfile(
         f"model {profile.model!r} was built again after this measurement, with {change}; measure it"
-        f" again with `drlctl profile --model {profile.model}`, or add the measured build with"
+        f" again with `drlctl profile {profile.model}`, or add the measured build with"
         " `drlctl models add FOLDER`"
     )
 

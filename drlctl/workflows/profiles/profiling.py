@@ -83,10 +83,17 @@ def adapt_to_model(scenario: Scenario, model: str, progress: Progress) -> Scenar
     """
     if model == scenario.model:
         return scenario
-    chosen = stretch_to_model(
-        scenario, model, load_manifest(ensure_model(model, progress=progress)).full_reference_s
-    )
+    host_s = load_manifest(ensure_model(model, progress=progress)).full_reference_s
+    chosen = stretch_to_model(scenario, model, host_s)
     note(*describe_stretch(scenario, chosen))
+
+    for tier in TIERS:
+        wanted_s = chosen.topology.tier(tier).full_model_s
+        if wanted_s is not None and wanted_s < host_s:
+            note(
+                f"warning: topology.{tier}.full_model_s is {wanted_s:g} s, but this host needs"
+                f" {host_s:.3g} s for {model}, so a live {tier} is slower than that"
+            )
     return chosen
 
 

@@ -173,7 +173,7 @@ def select_heuristics(names: Iterable[str], learned: str | None) -> list[str]:
 
 def load_summary(path: Path) -> Summary:
     """Read summary.json. Raises InvalidInput if it is missing, corrupt or of another schema."""
-    fix = f"write it again with `drlctl report {path.parent}`"
+    fix = f"write it again with `drlctl evaluate --report {path.parent}`"
     summary = read_json(path, Summary, "a summary of `drlctl evaluate` or `drlctl demo`", fix=fix)
     if summary.schema != SCHEMA:
         raise InvalidInput(f"{path} has schema {summary.schema}, expected {SCHEMA}; {fix}")

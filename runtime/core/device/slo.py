@@ -9,6 +9,7 @@ The ledger has the count for the present SLO. The node's counters have the total
 from __future__ import annotations
 
 import math
+from typing import NamedTuple
 
 from drlctl.runtime.core import accounts
 from drlctl.runtime.core.clients import KnownClient
@@ -27,12 +28,23 @@ OUT_OF_TIME = ("late", "deadline", "overload")
 """The statuses that too short a deadline can cause."""
 
 
+class InputSize(NamedTuple):
+    """The properties of a request on which its times and bytes depend."""
+
+    num_bytes: int
+    is_file: bool
+    scale: float
+    wants_objects: bool
+
+
 class SloCounter:
     """Counts the requests of applications, but neither bad inputs nor experiments on a site."""
 
     def __init__(self, node: NodeMachine, ledger: Ledger) -> None:
         self.fastest_s: dict[str, float] = {}
         """Model version -> the lowest latency of a response that was on time."""
+        self.last_inputs: dict[str, InputSize] = {}
+        """Model -> the size of its last request."""
         self._node = node
         self._ledger = ledger
         self._uncounted: dict[DeviceRequest, float] = {}
@@ -44,6 +56,9 @@ class SloCounter:
         """Follow a request that the device has accepted."""
         if not self._is_experiment(request.caller):
             self._uncounted[request] = self._node.limits.deadline_s
+            self.last_inputs[request.submit.model] = InputSize(
+                request.input_bytes, request.is_file, request.scale, bool(request.wants_objects)
+            )
 
     def count_overdue(self, at_s: float) -> None:
         """Count the unfinished requests whose deadline has passed."""

@@ -25,7 +25,7 @@ def apply_options(spec: ModelSpec, options: ModelOptions, default_name: str) -> 
     These are the name, the variants, the data and the weights. Raises InvalidDataset, InvalidModel
     and InvalidConfig.
     """
-    source = options.data or options.unlabelled or None
+    source = options.data or options.samples or None
     data_sha256 = None
     if source is not None and source not in BUILT_IN:
         check_exists(Path(source))
@@ -42,7 +42,7 @@ def apply_options(spec: ModelSpec, options: ModelOptions, default_name: str) -> 
         name=options.name or default_name,
         variants=options.variants or spec.variants,
         dataset=source,
-        labels="network" if options.unlabelled else "data",
+        labels="network" if options.samples else "data",
         data_sha256=data_sha256,
         weights=weights,
     )

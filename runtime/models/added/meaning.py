@@ -133,7 +133,7 @@ def _infer_kind_from_labels(given: Settings, known: Settings) -> Source:
     if given.prediction_type not in (None, CLASS):
         raise InvalidConfig(
             "--data has one class for each example, but the prediction is"
-            f" {given.prediction_type}; give the data with --unlabelled"
+            f" {given.prediction_type}; give the data with --samples"
         )
 
     settings = Settings() if known.prediction_type == CLASS else Settings(prediction_type=CLASS)

@@ -53,7 +53,7 @@ def describe_file(target: str, options: ModelOptions) -> OtherModel:
     """
     spec = add_spec(
         target,
-        ModelOptions(data=options.data, unlabelled=options.unlabelled, settings=options.settings),
+        ModelOptions(data=options.data, samples=options.samples, settings=options.settings),
     )
     if spec.graph is None:
         raise InvalidConfig(

@@ -37,7 +37,7 @@ def name_target(target: str, options: ModelOptions) -> str:
         return name_source(target)
     if target in ZOO:
         return make_valid_name(
-            make_default_name(target, options.data or options.unlabelled or "added")
+            make_default_name(target, options.data or options.samples or "added")
         )
     module, _, name = target.rpartition(":")
     return make_valid_name(f"{module}.{name}" if name in ZOO else name)

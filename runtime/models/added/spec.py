@@ -159,10 +159,8 @@ def add_spec(target: str, options: ModelOptions, named: ModelOptions | None = No
         InvalidDataset: The data cannot be used.
         InvalidConfig: The options are invalid.
     """
-    if sum(map(bool, (options.data, options.unlabelled, options.example))) > 1:
-        raise InvalidConfig(
-            "--data, --unlabelled and --example exclude each other; give one of them"
-        )
+    if sum(map(bool, (options.data, options.samples, options.example))) > 1:
+        raise InvalidConfig("--data, --samples and --example exclude each other; give one of them")
 
     network = _find_network(target, options)
     if network.model is None:
@@ -330,7 +328,7 @@ def _find_pooling(folder: Path, options: ModelOptions) -> tuple[str, ...]:
 
 
 def _find_data(options: ModelOptions, network: _Network) -> _Data:
-    source = options.example or options.data or options.unlabelled
+    source = options.example or options.data or options.samples
     if options.example or is_array_file(source):
         if network.model is None:
             names = []
@@ -367,7 +365,7 @@ def _make_plain_spec(network: _Network, options: ModelOptions) -> ModelSpec:
 
 def _import_torch(extra: str = "train") -> ModuleType:
     """The module `torch_network`. Raises MissingExtra."""
-    with needs_extra(extra, "a PyTorch network, unlike an ONNX file,"):
+    with needs_extra(extra, "this network"):
         from drlctl.runtime.models.added import torch_network
     return torch_network
 
@@ -396,7 +394,7 @@ def _tokenize_samples(options: ModelOptions, model: texts.TextModel | None) -> M
 
     A text model without examples gets some.
     """
-    source = options.example or options.data or options.unlabelled
+    source = options.example or options.data or options.samples
     if model is not None and not source:
         if options.shape:
             model = model._replace(
@@ -412,11 +410,9 @@ def _tokenize_samples(options: ModelOptions, model: texts.TextModel | None) -> M
             " arrays in an .npz file"
         )
     if options.data:
-        raise InvalidConfig(f"{source} has no labels; give it with --unlabelled")
+        raise InvalidConfig(f"{source} has no labels; give it with --samples")
     tokens = texts.import_tokens(model, texts.read_texts(Path(source)))
-    return (
-        replace(options, example=tokens) if options.example else replace(options, unlabelled=tokens)
-    )
+    return replace(options, example=tokens) if options.example else replace(options, samples=tokens)
 
 
 def _add_tokenizer(spec: ModelSpec, model: texts.TextModel) -> ModelSpec:
@@ -720,7 +716,7 @@ def _infer_folder_classes(
     if len(folders) != count:
         raise InvalidModel(
             f"the network has {count} outputs, but {data.source} has {len(folders)} classes; name"
-            " the outputs with --classes, use the data without labels (--unlabelled), or train a"
+            " the outputs with --classes, use the data without labels (--samples), or train a"
             " new last layer with `drlctl models build`"
         )
     return [Source(ASSUMED, Settings(classes=folders))]

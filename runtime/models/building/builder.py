@@ -317,7 +317,7 @@ def _check_classes(
     if len(classes) != num_outputs:
         raise InvalidModel(
             f"the network has {num_outputs} outputs, but {spec.dataset} has {len(classes)} classes;"
-            " use the data without labels (--unlabelled), or train a new last layer with `drlctl"
+            " use the data without labels (--samples), or train a new last layer with `drlctl"
             " models build`"
         )
 

@@ -53,5 +53,5 @@ def check_labelled(path: Path) -> None:
     if not folder.matches(path):
         raise InvalidDataset(
             f"{path} has no data set. Images with labels need a subfolder for each class;"
-            " `drlctl models add` takes those without as --unlabelled FOLDER"
+            " `drlctl models add` takes those without as --samples FOLDER"
         )

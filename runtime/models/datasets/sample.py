@@ -213,7 +213,7 @@ def _sample_arrays(
     if spec.labels == "data" and found.labels is None:
         raise InvalidDataset(
             f"{path} has no array {LABELS!r}; add it, or use the examples without labels"
-            " (--unlabelled)"
+            " (--samples)"
         )
 
     first, *further = split_by_example(found, spec.own_inputs, path)

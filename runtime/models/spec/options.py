@@ -39,7 +39,7 @@ class ModelOptions(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fie
     epochs: int = 0
 
     # Only for a trained network (runtime/models/added/spec.py)
-    unlabelled: str = ""
+    samples: str = ""
     """Folder of images, or a file of arrays, whose labels are not used."""
     example: str = ""
     """File of arrays with example inputs."""

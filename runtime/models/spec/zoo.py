@@ -275,7 +275,7 @@ class ModelSpec(msgspec.Struct, frozen=True, kw_only=True):
         if self.other_models and not (self.dataset and "fp32" in self.variants):
             raise InvalidConfig(
                 "--variant needs the variant fp32, and examples to compare them on; give"
-                " --unlabelled or --data"
+                " --samples or --data"
             )
 
     def _check_training(self, forms: list[str]) -> None:

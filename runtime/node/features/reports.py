@@ -26,9 +26,9 @@ from msgspec.structs import replace
 from drlctl.runtime.artifacts.losses import CASCADE
 from drlctl.runtime.core import accounts
 from drlctl.runtime.core.clients import KnownClient
-from drlctl.runtime.core.device.feasibility import find_infeasible_slo
 from drlctl.runtime.core.device.machine import DeviceMachine
 from drlctl.runtime.core.device.request import DeviceRequest
+from drlctl.runtime.core.device.verdict import judge_device
 from drlctl.runtime.core.events import (
     ConnectionChanged,
     Instruction,
@@ -58,8 +58,9 @@ from drlctl.runtime.messages import (
     make_local_id,
 )
 from drlctl.runtime.messages.feedback import MAX_AMOUNT, MAX_DRIFTS, MAX_ENDED
-from drlctl.runtime.messages.goals import GoalViews, InfeasibleSlo
+from drlctl.runtime.messages.goals import GoalViews
 from drlctl.runtime.messages.route_map import RouteReport
+from drlctl.runtime.messages.verdict import SloVerdicts
 from drlctl.runtime.node.config import NodeConfig
 from drlctl.runtime.node.features.audits import Auditor
 from drlctl.runtime.node.features.canary import Policies
@@ -387,7 +388,7 @@ class DeviceReports(Extension, RequestHook[DeviceRequest]):
             drift=self.drift,
             goals=self.view_goals(at_s),
             policy=self.view,
-            infeasible_slo=self._check_slo(at_s),
+            verdicts=self._judge_slo(at_s),
         )
 
     def report_at(self, at_s: float) -> None:
@@ -449,7 +450,7 @@ class DeviceReports(Extension, RequestHook[DeviceRequest]):
             rate_per_s=self._rate_per_s,
             num_in_flight=len(self._device.requests),
             slo_totals=(node.counters["slo_on_time"], node.counters["slo_missed"]),
-            infeasible_slo=self._check_slo(at_s),
+            verdicts=self._judge_slo(at_s),
         )
         for policy in self._policies.held:
             policy.read(report, at_s)
@@ -500,9 +501,9 @@ class DeviceReports(Extension, RequestHook[DeviceRequest]):
         ]
         return tuple(sorted(parts, key=lambda part: part.severity, reverse=True)[:MAX_DRIFTS])
 
-    def _check_slo(self, at_s: float) -> InfeasibleSlo | None:
-        fastest_s = self._device.slo.fastest_s
-        return find_infeasible_slo(self._node, self._policies.present, fastest_s, at_s)
+    def _judge_slo(self, at_s: float) -> SloVerdicts:
+        policies = self._policies.present
+        return judge_device(self._node, policies, self._device.slo, self._rate_per_s, at_s)
 
     def _report_routes(self, at_s: float) -> tuple[RouteReport, ...]:
         """Reports on the routes to the edges.
@@ -524,7 +525,7 @@ class DeviceReports(Extension, RequestHook[DeviceRequest]):
             routes,
             node.condition.membership,
             set(node.condition.faults),
-            self._check_slo(at_s) is None,
+            [(one.is_measured, one.outage, one.least_s is None) for one in self._judge_slo(at_s)],
         )
 
     def _fit_link(self, report: DeviceReport, at_s: float) -> DeviceReport | None:

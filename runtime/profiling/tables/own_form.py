@@ -80,7 +80,7 @@ def select_model_rows(rows: list[CsvRow], column: str, config: TableConfig) -> l
     if config.model not in names:
         problem = f"no model {config.model!r}" if config.model else "several models"
         raise InvalidTable(
-            f"{config.file} has {problem}; choose one with --model, or `model` in a replay:"
+            f"{config.file} has {problem}; name one as an argument, or as `model` in a replay:"
             f" {', '.join(names)}"
         )
     return [row for row in rows if row.fill(column) == config.model]

@@ -146,7 +146,7 @@ def _make_framing(facts: ModelFacts) -> tuple[Mode, Frame]:
     if facts.images is None:
         raise InvalidDataset(
             f"the model takes {facts.input.dtype}{list(facts.input.shape[1:])} and no images; give"
-            " arrays in a .npz file, or, if it is for images, add it again with --unlabelled"
+            " arrays in a .npz file, or, if it is for images, add it again with --samples"
             " IMAGES"
         )
     _, channels, height, width = facts.input.shape

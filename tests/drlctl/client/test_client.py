@@ -93,14 +93,14 @@ def test_a_foreign_model_needs_four_commands(
     )
     added = run_here("models", "add", "texts.onnx", "--data", "texts.npz", cwd=tmp_path)
     assert "100.0%" in added.stdout
-    assert added.stdout.endswith("next: drlctl train --model texts\n")
+    assert added.stdout.endswith("next: drlctl train texts\n")
     for target in (("texts",), ("texts.onnx", "--input", "1x6,attention_mask=1x6")):
         split = json.loads(run_here("models", "split", *target, "--json", cwd=tmp_path).stdout)
         assert split["cuts"][0]["tensors"] == ["input_ids", "attention_mask"]
 
     scenario = tmp_path / "own.toml"
     scenario.write_text(SCENARIO)
-    trained = run_here("train", str(scenario), "--model", "texts", "--out", "trained", cwd=tmp_path)
+    trained = run_here("train", str(scenario), "texts", "--out", "trained", cwd=tmp_path)
     assert trained.stdout.endswith(f"next: drlctl up {scenario} --bundle trained/bundle\n"), (
         trained.stderr
     )

@@ -98,7 +98,7 @@ def test_boxes_have_names_and_the_coordinates_of_the_image(
             assert found.corners == pytest.approx((10, 100, 130, 260), abs=1)
 
         shown = run_here(
-            "infer", "frame.png", "--address", address, "--deadline", "30", cwd=tmp_path
+            "infer", "frame.png", "--address", address, "--deadline", "30s", cwd=tmp_path
         ).stdout
     assert "object      tomato  (confidence 100.0%)  at 10 100 130 260" in shown
 
@@ -118,7 +118,7 @@ def test_the_background_is_no_object_and_probabilities_stay(
     signature = "(float[1,3,16,16] x) => (float[1,2,2] scores, float[1,2,4] boxes)"
     write(tmp_path, f"{signature} {{ {body} }}", w=np.zeros((3, 1), np.float32), **weights)
     Image.new("RGB", (200, 100)).save(tmp_path / "wide.png")
-    with served(run_here, tmp_path, "--unlabelled", paint(tmp_path, red="red")) as (
+    with served(run_here, tmp_path, "--samples", paint(tmp_path, red="red")) as (
         client,
         decisions,
         _,
@@ -157,7 +157,7 @@ def test_inputs_and_outputs_of_any_length_pass_all_nodes(tmp_path: Path, run_her
         assert (
             "y: float64[0, 3]"
             in run_here(
-                "infer", "none.npz", "--address", address, "--deadline", "30", cwd=tmp_path
+                "infer", "none.npz", "--address", address, "--deadline", "30s", cwd=tmp_path
             ).stdout
         )
 

@@ -124,7 +124,9 @@ def test_every_exception_becomes_a_message_and_a_code(
 def test_a_missing_extra_is_named(monkeypatch: pytest.MonkeyPatch) -> None:
     """The error for a missing package names the extra to install."""
     monkeypatch.setitem(EXTRAS, "report", ("no_such_package_at_all",))
-    with pytest.raises(MissingExtra, match=r"needs the extra report: drlctl install report$"):
+    with pytest.raises(
+        MissingExtra, match=r"needs plotting support, .*`drlctl doctor --install report`$"
+    ):
         require("train", "report")
     require("train")
 

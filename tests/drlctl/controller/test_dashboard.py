@@ -232,7 +232,7 @@ def test_the_page_in_a_browser(browser: Any, tmp_path: Path) -> None:
 
         harness.tiers = ("device", "edge")
         run(1)
-        tab.wait_for_selector("#notices:has-text('does not reach the cloud')")
+        tab.wait_for_selector("#notices:has-text('cannot connect to the cloud')")
         assert "unreachable" in tab.inner_text(".node.bad")
         harness.num_links = 1
         run(1)

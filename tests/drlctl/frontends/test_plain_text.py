@@ -98,7 +98,7 @@ def frontend(tmp_path_factory: pytest.TempPathFactory) -> Iterator[str]:
         segments=np.float32([[0, 0], [0, 1]]),
     )
     built = build_spec(
-        add_spec(str(file), ModelOptions(unlabelled=str(folder / "samples.txt"))), folder
+        add_spec(str(file), ModelOptions(samples=str(folder / "samples.txt"))), folder
     )
     with serving_http(NodeConfig(name="device", tier="device", model_dirs=(str(built),))) as (
         place,
@@ -189,5 +189,5 @@ def test_a_reranker_of_the_hub_matches_its_pipeline(
     with pytest.raises(InvalidDataset, match="lack token_type_ids"):
         add_spec(
             "hf://me/net",
-            ModelOptions(unlabelled=arrays(tmp_path, input_ids=ones, attention_mask=ones)),
+            ModelOptions(samples=arrays(tmp_path, input_ids=ones, attention_mask=ones)),
         )

@@ -76,7 +76,7 @@ def test_each_frame_has_a_line_and_unchanged_ones_are_not_computed(
 ) -> None:
     lefts = [4, 4, 4, 30, 30, 44]
     write_video(tmp_path / "door.mkv", [tomato(left) for left in lefts])
-    command = ("infer", "door.mkv", "--address", device, "--deadline", str(LIMIT_S))
+    command = ("infer", "door.mkv", "--address", device, "--deadline", f"{LIMIT_S}s")
     done = run_here(*command, cwd=tmp_path)
     lines = [json.loads(line) for line in done.stdout.splitlines()]
     assert [(line["frame"], line["at_s"], line["objects"][0]["corners"][0]) for line in lines] == [

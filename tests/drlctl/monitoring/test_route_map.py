@@ -59,7 +59,7 @@ def test_status_shows_the_shares_of_a_window_and_a_lost_edge() -> None:
         {**cameras, "phone": device("phone", replace(RACK, num_sent=40), replace(PI, state=SILENT))}
     )
     assert now.problems == (
-        "phone does not reach the server pi; check that it runs, and the network",
+        "phone cannot connect to the server pi; is it running, and is its port open?",
     )
     print_status(subtract_status(now, before), screen := io.StringIO())
     assert "2 x camera -> pi 25%, rack 75%\nphone -> rack 100%; LOST: pi\n" in screen.getvalue()

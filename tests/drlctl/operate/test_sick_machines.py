@@ -61,7 +61,7 @@ class SickSite(NamedTuple):
 def site(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[SickSite]:
     """A device and an edge. The file `folder / TIER` injects faults into that node."""
     file, examples = write_model(tmp_path)
-    options = ModelOptions(variants=("fp32",), unlabelled=examples)
+    options = ModelOptions(variants=("fp32",), samples=examples)
     model = build_spec(add_spec(file, options), tmp_path)
     prepare_site(tmp_path / "site")
     publish(tmp_path / "site", [model])

@@ -67,7 +67,7 @@ def test_it_says_first_what_is_down() -> None:
     )
     assert [text.partition(";")[0] for text in status.problems] == [
         "cloud is DOWN: tcp://127.0.0.1:7 does not respond",
-        "edge does not reach the cloud",
+        "edge cannot connect to the cloud",
     ]
     assert screen(status).startswith("cloud is DOWN")
 

@@ -51,8 +51,8 @@ def test_each_device_gets_the_bundle_and_its_edge_and_nothing_stays(
     )
     with up(tmp_path, "--bundle", bundle_path, *fleet) as running, Client() as client:
         assert (running.ready["scenario"], client.infer(SEVEN, deadline_s=30).emulated) == (
-            "congested",
-            True,
+            "local",
+            False,
         )
         processes = json.loads(run_here("status", "--json", cwd=tmp_path).stdout)["processes"]
         for device, edge in (("a", "edge-1"), ("b", "edge")):
@@ -78,7 +78,7 @@ def test_a_rule_decides_and_a_killed_launcher_leaves_no_process(
     tmp_path: Path, run_here: RunHere
 ) -> None:
     with (
-        up(tmp_path, "--model", "digits-cnn", "--policy", "cloud-only") as running,
+        up(tmp_path, "digits-cnn", "--policy", "cloud-only") as running,
         Client() as client,
     ):
         reply = client.infer(SEVEN, deadline_s=30)
@@ -100,6 +100,7 @@ def test_a_policy_that_does_not_start_ends_the_command(tmp_path: Path) -> None:
     with use_home(tmp_path):
         done = run_cli(
             "up",
+            "--http=127.0.0.1:0",
             "--policy",
             "broken.py:Rule",
             "--set",

@@ -52,9 +52,7 @@ def http(
     settings = [f"--set={setting}" for setting in (*SETTINGS, NO_IMAGE_CODECS)]
     with contextlib.ExitStack() as stack:
         if request.param == "up":
-            stack.enter_context(
-                up(home, *(f"--model={model}" for model in MODELS), *settings, "--http", http)
-            )
+            stack.enter_context(up(home, *MODELS, *settings, "--http", http))
         else:
             stack.enter_context(use_home(home))
             ports = (

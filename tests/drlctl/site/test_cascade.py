@@ -26,7 +26,7 @@ def test_a_cascade_keeps_its_target(
     monkeypatch.setenv("DRLCTL_MODELS", str(tmp_path / "models"))
     monkeypatch.setitem(ENVIRONMENT, "DRLCTL_MODELS", str(tmp_path / "models"))
     file = write_classifier(tmp_path)
-    options = ("--unlabelled", "samples", "--variants", "fp32,fp32-32", "--mean", "0", "--std", "1")
+    options = ("--samples", "samples", "--variants", "fp32,fp32-32", "--mean", "0", "--std", "1")
     added = run_here("models", "add", str(file), *options, cwd=tmp_path)
     assert added.returncode == 0, added.stderr
     http = f"127.0.0.1:{find_free_port()}"
@@ -43,7 +43,7 @@ def test_a_cascade_keeps_its_target(
         response = json.loads(text)
         return response["prediction"] == str(seed % len(PALETTE)), response["parameters"]
 
-    with up(tmp_path, "--model", "net", "--http", http, "--set", "lossy.agreement=0.995"):
+    with up(tmp_path, "net", "--http", http, "--set", "lossy.agreement=0.995"):
         until(lambda: infer()[1]["produced_by"] == "fp32-32, cascade", LIMIT_S)
 
         responses = [infer() for _ in range(60)]

@@ -98,7 +98,7 @@ def folders(tmp_path: Path) -> tuple[Path, Path]:
     site, device = tmp_path / "site", tmp_path / "device"
     prepare_site(site, free_address(), "127.0.0.1:0")
     model = build_spec(
-        add_spec(str(file), ModelOptions(variants=("fp32",), unlabelled=examples)), tmp_path
+        add_spec(str(file), ModelOptions(variants=("fp32",), samples=examples)), tmp_path
     )
     publish(site, [model], settings=["goals.in_time=0.9"])
     joining = (

@@ -265,7 +265,7 @@ def test_a_process_leaves_on_sigterm_returns_and_exits_when_removed(tmp_path: Pa
         with running(tmp_path / "pod", "join") as pod:
             assert "ready" in pod.stdout.readline()
             until(lambda: "pod" in list_members(), LIMIT_S)
-            removal = run_cli("remove", "pod", env=environment(first))
+            removal = run_cli("token", "revoke", "--member", "pod", env=environment(first))
             assert removal.returncode == 0, "no edge has to confirm it, so the dead one does not"
             assert "can join again" in removal.stderr
             assert pod.wait(LIMIT_S) == NotAllowed.exit_code

@@ -130,7 +130,7 @@ def test_train_release_and_evaluate(
     # Whether so short a training beats the pretrained policy depends on the measured speeds.
     # test_measured_site.py tests that comparison.
     monkeypatch.setattr("drlctl.workflows.training.site_offer.may_offer", lambda *_: True)
-    run("train --site --model digits-cnn -n 512 --release --out own")
+    run("train --site digits-cnn -n 512 --release --out own")
     profiled = load_scenario(tmp_path / "own/scenario.toml")
     assert (
         profiled.topology.num_devices,

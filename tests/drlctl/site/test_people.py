@@ -49,11 +49,11 @@ def test_a_client_joins_asks_and_is_removed(
         use_home(tmp_path / "laptop"),
     ):
         joined = invoke_cli("join", make_token("client"), "--name", "ada")
-        assert (joined.exit_code, "is the site's client ada" in joined.stderr) == (0, True), (
+        assert (joined.exit_code, "joined as the client ada" in joined.stderr) == (0, True), (
             joined.output
         )
         assert "runs no node" in invoke_cli("join", "--http", "127.0.0.1:0").stderr
-        assert "drlctl remove ada" in " ".join(
+        assert "drlctl token revoke --member ada" in " ".join(
             invoke_cli("join", make_token("trainer")).stderr.split()
         )
         assert "ada" in [
@@ -75,6 +75,6 @@ def test_a_client_joins_asks_and_is_removed(
                     ).outcome.status
                     == "ok"
                 )
-            assert invoke_cli("remove", "ada", "--site", site).exit_code == 0
+            assert invoke_cli("token", "revoke", "--member", "ada", "--site", site).exit_code == 0
             until(lambda: not is_answered(session), 30.0)
         assert device.alive

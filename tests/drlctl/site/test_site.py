@@ -106,7 +106,7 @@ def test_machines_join_serve_without_the_controller_and_are_removed(tmp_path: Pa
         thief = run_cli("join", for_device, env=environment(tmp_path / "thief"))
         assert (thief.returncode, "was used by pi" in thief.stderr) == (65, True), thief.stderr
 
-        assert run_cli("remove", "pi", env=environment(edge)).returncode == 0
+        assert run_cli("token", "revoke", "--member", "pi", env=environment(edge)).returncode == 0
         status = json.loads(run_cli("status", "--json", env=environment(edge)).stdout)
         assert [node["name"] for node in status["processes"]["controller"]["rollout"]["nodes"]] == [
             "box",

@@ -39,11 +39,11 @@ def times_out(client: Client, deadline_s: float | None = None) -> bool:
 def test_late_responses_are_delivered_until_the_timeout(tmp_path: Path) -> None:
     http = f"127.0.0.1:{find_free_port()}"
     with (
-        up(tmp_path, "--model=digits-cnn", f"--set={NO_IMAGE_CODECS}", "--http", http),
+        up(tmp_path, "digits-cnn", f"--set={NO_IMAGE_CODECS}", "--http", http),
         Client() as client,
     ):
         said = run("release", f"--set=workload.deadline_s={SLO_S}", "--set=goals.in_time=0.99")
-        assert "warning: SLO infeasible on device" in said
+        assert "SLO infeasible: the fastest machine needs" in said
         until(lambda: client.infer(SEVEN).outcome.deadline_s == SLO_S)
         reply = client.infer(SEVEN)
         assert (reply.outcome.status, reply.classes[0].name) == ("late", "7")

@@ -36,7 +36,8 @@ def test_files_take_units() -> None:
 @pytest.mark.parametrize(
     ("options", "said"),
     [
-        ("--slo 300", "300 needs a unit"),
+        ("--slo 300", "--slo needs a unit, as in 300ms"),
+        ("--on-time 99", "Did you mean 99%?"),
         ("--slo 2GB", "must be one of ms, s, "),
         ("--traffic 2Gb", "must be one of B, kB, "),
         ("--traffic 100MB", "cannot be kept"),

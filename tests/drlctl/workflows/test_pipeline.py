@@ -96,7 +96,7 @@ def test_step_by_step(
         ".png",
         ".svg",
     }
-    printed = run_here("report", str(run_path), "--no-html", "--json", cwd=tmp_path)
+    printed = run_here("evaluate", "--report", str(run_path), "--json", cwd=tmp_path)
     assert json.loads(printed.stdout)["policies"] == summary["policies"]
     chosen = ("evaluate", scenario, "--policy")
     again = run_here(
@@ -121,7 +121,6 @@ def test_the_demo(scenario_path: Path, tmp_path: Path) -> None:
     and writes a report and a bundle.
     """
     arguments = (
-        "--scenario",
         str(scenario_path),
         "--out",
         str(tmp_path / "runs"),

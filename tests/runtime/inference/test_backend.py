@@ -122,7 +122,7 @@ def model(tmp_path_factory: pytest.TempPathFactory) -> Path:
     )
     examples = arrays(folder, x=np.arange(60, dtype=np.float32).reshape(20, 3))
     return build_spec(
-        add_spec(str(file), ModelOptions(variants=("fp32",), unlabelled=examples)), folder
+        add_spec(str(file), ModelOptions(variants=("fp32",), samples=examples)), folder
     )
 
 

@@ -207,6 +207,6 @@ except Exception as exc:
     print(type(exc).__name__, exc)
 """
     assert run_python(code, str(tmp_path)).startswith(
-        "MissingExtra building digits-cnn needs the extra train: "
+        "MissingExtra building digits-cnn needs PyTorch support, which is not installed; "
     )
     assert issubclass(MissingExtra, DrlctlError)

@@ -37,7 +37,7 @@ def test_an_endless_computation_frees_the_only_worker_at_its_deadline(tmp_path: 
     file = write(tmp_path, COUNTER, yes=np.True_, start=np.zeros((1, 2), np.float32))
     examples = arrays(tmp_path, x=np.arange(8).reshape(4, 2))
     directory = build_spec(
-        add_spec(str(file), ModelOptions(variants=("fp32",), unlabelled=examples)), tmp_path
+        add_spec(str(file), ModelOptions(variants=("fp32",), samples=examples)), tmp_path
     )
     end = load_manifest(directory).num_stages
     topology = Topology(

@@ -164,7 +164,7 @@ def test_compact_resolutions_share_the_sessions_of_their_stages(
     monkeypatch.setattr(
         builder, "_drop_useless_resolutions", lambda _spec, manifest, _variants: manifest
     )
-    options = ModelOptions(unlabelled=paint(tmp_path, red="red"), variants=variants)
+    options = ModelOptions(samples=paint(tmp_path, red="red"), variants=variants)
     folder = build_spec(add_spec(str(write(tmp_path, graph, **weights)), options), tmp_path)
     usual = Engine(folder)
     usual.preload("device")

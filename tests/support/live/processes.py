@@ -205,6 +205,7 @@ class Up:
             "-m",
             "drlctl",
             "up",
+            "--http=127.0.0.1:0",
             "--logs",
             str(home / "logs"),
             *map(str, arguments),

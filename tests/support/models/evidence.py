@@ -39,4 +39,4 @@ def add_with_images(file: Path, images: Sequence[np.ndarray], **options: Any) ->
     (sample := file.parent / "sample").mkdir()
     for number, pixels in enumerate(images):
         Image.fromarray(pixels).save(sample / f"{number}.png")
-    return add(file, unlabelled=str(sample), variants=BOTH_VARIANTS, **PLAIN, **options)
+    return add(file, samples=str(sample), variants=BOTH_VARIANTS, **PLAIN, **options)

@@ -320,7 +320,7 @@ class Own:
 
 @pytest.mark.long
 def test_greedy_with_only_decide_equals_greedy(run_here: RunHere, tmp_path: Path) -> None:
-    """The output names the simulator, and `drlctl report` reads the run."""
+    """The output names the simulator, and `drlctl evaluate --report` reads the run."""
     (tmp_path / "own.py").write_text(OWN_GREEDY)
     policies = ("--policy", "greedy", "--policy", "own.py:Own")
     done = run_here(
@@ -337,8 +337,10 @@ def test_greedy_with_only_decide_equals_greedy(run_here: RunHere, tmp_path: Path
     )
     assert done.returncode == 0, done.stderr
     assert "all policies in the event-driven simulator" in done.stdout
-    assert run_here("report", "runs/own", "--no-html", cwd=tmp_path).stdout == done.stdout
-    summary = json.loads(run_here("report", "runs/own", "--no-html", "--json", cwd=tmp_path).stdout)
+    assert run_here("evaluate", "--report", "runs/own", cwd=tmp_path).stdout == done.stdout
+    summary = json.loads(
+        run_here("evaluate", "--report", "runs/own", "--json", cwd=tmp_path).stdout
+    )
     nothing = {"mean": 0.0, "low": 0.0, "high": 0.0}
     assert summary["policies"]["own.py:Own"]["difference"] == {
         "absolute": nothing,

@@ -90,13 +90,13 @@ def test_a_site_learns_tau_and_its_jobs_use_it(
         return records
 
     with use_home(tmp_path / "laptop"):
-        assert "join as a trainer" in run("fit --model shades", 78)
+        assert "join as a trainer" in run("fit shades", 78)
         run(f"join {issue_token(site, 'trainer', 600.0)[0]} --name ada")
-        assert "is no site" in run("fit --model shades --release", 78)
-        run("fit --model shades --no-build --name remote")
+        assert "is no site" in run("fit shades --release", 78)
+        run("fit shades --no-build --name remote")
         assert len(read_rounds("remote")) == 10, "the site's [fit] holds for a trainer too"
         run(f"remove ada --site {site}")
-        assert "was removed" in run("fit --model shades", NotAllowed.exit_code)
+        assert "was removed" in run("fit shades", NotAllowed.exit_code)
 
     assert "no policy decides" in run("fit --set fit.tau.rule=decided", 78)
     assert "device leaves out 1 file" in run("fit --no-build --name first")

@@ -106,7 +106,7 @@ def test_adding_a_model_again_changes_only_what_is_named(
     add("--bgr", "--mean", "0.5", "--std", "0.25", "--resize", "20", "--data", images.name)
     manifest = add("--std", "0.5", "--fit", "stretch", cwd=images)
     assert (manifest.dataset, manifest.is_unlabelled) == (str(images), False)
-    manifest = add("--unlabelled", images)
+    manifest = add("--samples", images)
     preprocessing = manifest.images
     assert (preprocessing.colours, preprocessing.mean, preprocessing.std, preprocessing.fit) == (
         "bgr",
@@ -146,14 +146,14 @@ def test_a_copy_that_is_retrained_does_not_replace_the_original(tmp_path: Path) 
 def test_an_empty_option_forgets_the_remembered_one(tmp_path: Path, run_here: RunHere) -> None:
     images = Path(paint(tmp_path, blue="blue", red="red"))
     file = write(tmp_path, IMAGES, order=EYE)
-    drlctl.add_model(file, unlabelled=images, variants=["fp32"])
-    done = run_here("models", "add", str(file), "--unlabelled", "", cwd=tmp_path)
+    drlctl.add_model(file, samples=images, variants=["fp32"])
+    done = run_here("models", "add", str(file), "--samples", "", cwd=tmp_path)
     assert "keeps its earlier --variants;" in done.stderr
 
 
 @pytest.mark.parametrize(
     "command",
-    ["up --model", "init", "train --model", "evaluate --model", "demo --model", "profile --model"],
+    ["up", "init", "train", "evaluate", "demo", "profile"],
 )
 def test_each_command_refuses_tflite_with_the_way_forward(
     command: str, tmp_path: Path, run_here: RunHere
@@ -167,9 +167,7 @@ def test_a_run_says_when_its_accuracy_is_only_agreement(
     *, has_images: bool, tmp_path: Path
 ) -> None:
     images = paint(tmp_path, blue="blue", red="red") if has_images else ""
-    name = drlctl.add_model(
-        write(tmp_path, IMAGES, order=EYE), unlabelled=images, variants=["fp32"]
-    )
+    name = drlctl.add_model(write(tmp_path, IMAGES, order=EYE), samples=images, variants=["fp32"])
     for model in (name, "digits-cnn"):
         scenario = load_scenario("calm").replace_model(model)
         info = create_run(tmp_path, scenario, seeds=[1, 2, 3]).load_info()
@@ -194,9 +192,7 @@ def test_a_decoder_is_refused(tmp_path: Path) -> None:
     ids=["jpeg", "json"],
 )
 def test_the_curl_line_of_up_works(graph: str, host: str, field: str, tmp_path: Path) -> None:
-    with up(
-        tmp_path, "--model", write(tmp_path, graph, order=EYE), "--http", f"{host}:0"
-    ) as running:
+    with up(tmp_path, write(tmp_path, graph, order=EYE), "--http", f"{host}:0") as running:
         assert json.loads(
             subprocess.check_output(f"{running.ready['curl']} --noproxy '*'", shell=True)
         )[field]
@@ -226,8 +222,8 @@ def test_python_adds_and_serves_a_model_and_a_folder_is_inferred(
 ) -> None:
     file = write(tmp_path, IMAGES, order=EYE)
     folder = paint(tmp_path, blue="blue", red="red")
-    with pytest.raises(InvalidConfig, match="did you mean 'unlabelled'"):
-        drlctl.add_model(file, unlabeled=Path(folder))
+    with pytest.raises(InvalidConfig, match="did you mean 'samples'"):
+        drlctl.add_model(file, sample=Path(folder))
 
     assert drlctl.add_model(file, classes=["red", "green", "blue"]) == "net"
     with use_home(tmp_path), drlctl.up(file, settings=["workload.deadline_s=20s"]) as client:

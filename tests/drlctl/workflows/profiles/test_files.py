@@ -48,7 +48,7 @@ def test_own_profiles_come_before_the_shipped_one(capsys: pytest.CaptureFixture[
 
 
 def test_a_profile_decides_the_model() -> None:
-    """With another model's profile, requests use that model; `--model` must not contradict it."""
+    """With another model's profile, requests use that model; MODEL must not contradict it."""
     save_profile(
         msgspec.structs.replace(SHIPPED, model="other", host_full_model_s=0.005), Path("other.json")
     )
@@ -69,7 +69,7 @@ def test_a_model_that_was_built_again_needs_a_new_profile(
     variants = {**SHIPPED.variants, "pruned": SHIPPED.variants["int8"]}
     path = get_profile_path("digits-cnn")
     save_profile(msgspec.structs.replace(SHIPPED, variants=variants), path)
-    with pytest.raises(InvalidProfile, match=r"built again .*drlctl profile --model digits-cnn"):
+    with pytest.raises(InvalidProfile, match=r"built again .*drlctl profile digits-cnn"):
         find_pair(CONGESTED, path=path)
     assert find_pair(CONGESTED) == (CONGESTED, SHIPPED)
     assert (

@@ -352,7 +352,7 @@ def test_without_matplotlib_the_extra_is_named() -> None:
         cwd=Path(__file__).parents[4],
         check=True,
     )
-    assert "needs the extra report" in done.stdout
+    assert "doctor --install report" in done.stdout
 
 
 @pytest.mark.slow

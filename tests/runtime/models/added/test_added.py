@@ -245,7 +245,7 @@ def test_one_example_is_enough_for_cuts_and_times(tmp_path: Path) -> None:
 @pytest.mark.parametrize(
     ("changes", "error", "message"),
     [
-        ({"unlabelled": "elsewhere"}, InvalidConfig, "exclude each other"),
+        ({"samples": "elsewhere"}, InvalidConfig, "exclude each other"),
         ({"data": ""}, InvalidConfig, "variants that are trained need"),
         ({"data": "", "epochs": 3}, InvalidConfig, "--epochs needs labelled images"),
         ({"mean": (0.5, 0.4)}, InvalidConfig, "mean and std"),

@@ -142,7 +142,7 @@ def test_labels_can_be_the_predictions_of_the_network(tmp_path: Path) -> None:
     }
     manifest = load_manifest(
         build_spec(
-            add_spec(FACTORY, ModelOptions(unlabelled=save(tmp_path / "texts.npz", **data))),
+            add_spec(FACTORY, ModelOptions(samples=save(tmp_path / "texts.npz", **data))),
             tmp_path,
         )
     )
@@ -192,7 +192,7 @@ def test_masks_can_be_boolean(tmp_path: Path) -> None:
     )
     onnx.save(export_graph(network, example, ("ids", "padding")), tmp_path / "texts.onnx")
     for target in (f"{__name__}:Transformer", str(tmp_path / "texts.onnx")):
-        directory = build_spec(add_spec(target, ModelOptions(unlabelled=file)), tmp_path)
+        directory = build_spec(add_spec(target, ModelOptions(samples=file)), tmp_path)
         manifest = load_manifest(directory)
         assert [spec.dtype for spec in manifest.inputs] == ["int64", "bool"]
 
@@ -323,7 +323,7 @@ def test_an_onnx_file_names_its_inputs(tmp_path: Path) -> None:
         match="must have the network's inputs attention_mask, input_ids; got input_ids",
     ):
         add_spec(
-            target, ModelOptions(unlabelled=save(tmp_path / "a.npz", input_ids=data["input_ids"]))
+            target, ModelOptions(samples=save(tmp_path / "a.npz", input_ids=data["input_ids"]))
         )
 
     with pytest.raises(

@@ -174,7 +174,7 @@ def test_without_labels_only_a_sigmoid_makes_one_number_a_class(
 ) -> None:
     assert (
         add_spec(
-            str(write_redness(tmp_path, last)), ModelOptions(unlabelled=paint(tmp_path, red="red"))
+            str(write_redness(tmp_path, last)), ModelOptions(samples=paint(tmp_path, red="red"))
         ).prediction_type
         == prediction_type
     )

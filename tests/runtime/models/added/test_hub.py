@@ -170,7 +170,7 @@ def test_failures_of_the_hub(hub: FakeHub, monkeypatch: pytest.MonkeyPatch) -> N
     with pytest.raises(UnknownModel, match="does not offer hf://me/net"):
         fetch("hf://me/net")
     monkeypatch.setitem(sys.modules, "huggingface_hub", None)
-    with pytest.raises(MissingExtra, match="needs the extra site"):
+    with pytest.raises(MissingExtra, match="doctor --install site"):
         fetch("hf://me/net")
 
 

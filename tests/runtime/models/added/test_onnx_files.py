@@ -101,7 +101,7 @@ def test_the_files_own_inputs_stay_accepted(shape: str, tmp_path: Path) -> None:
     file = convolutions(tmp_path, shape)
     engine = add(
         file,
-        unlabelled=paint(tmp_path, red="red"),
+        samples=paint(tmp_path, red="red"),
         shape=(1, 3, 16, 16),
         variants=("fp32", "int8", "fp16"),
     )
@@ -193,7 +193,7 @@ def test_answers_have_as_many_rows_as_were_found(tmp_path: Path) -> None:
     file = write(
         tmp_path, f"(float[1,3] x) => (int64[2,N] y) {{ {LAYERS}  y = NonZero(d) }}", w=EYE
     )
-    engine = add(file, unlabelled=arrays(tmp_path, x=np.tri(4, 3, -1, np.float32)))
+    engine = add(file, samples=arrays(tmp_path, x=np.tri(4, 3, -1, np.float32)))
     assert engine.manifest.variants["fp32"].accuracy["test"] == (1.0,)
     for row in np.tri(4, 3, -1, np.float32):
         assert_like_file(engine, file, row[None])
@@ -213,7 +213,7 @@ def test_inputs_need_no_batch_axis(tmp_path: Path) -> None:
         "scales": np.ones((6, 3), np.float32),
         "state": np.zeros((2, 1, 3), np.float32),
     }
-    engine = add(file, unlabelled=arrays(tmp_path, **given, rate=np.float32(2)))
+    engine = add(file, samples=arrays(tmp_path, **given, rate=np.float32(2)))
     assert_like_file(
         engine,
         file,
@@ -397,7 +397,7 @@ def test_variants_are_measured_against_the_untouched_file(
         w=EYE,
     )
     options = {
-        "unlabelled": paint(tmp_path, red="red"),
+        "samples": paint(tmp_path, red="red"),
         "mean": (0.0,),
         "std": (1.0,),
         "prediction_type": "tensors",

@@ -70,7 +70,7 @@ def test_the_network_sees_the_values_of_the_settings(
     options: dict[str, Any], seen: list[float], tmp_path: Path
 ) -> None:
     """An option changes only its own setting. The others are called assumed."""
-    engine = add(classifier(tmp_path), unlabelled=paint(tmp_path, red="red"), **options)
+    engine = add(classifier(tmp_path), samples=paint(tmp_path, red="red"), **options)
     np.testing.assert_allclose(predictions(engine, [RED])[0][0], [seen], rtol=1e-5)
     for name in ("scale", "mean", "std", "colours"):
         assert engine.manifest.origins[name] == ("option" if name in options else "assumed")
@@ -169,7 +169,7 @@ def test_an_impossible_class_may_have_minus_infinity(tmp_path: Path) -> None:
 def test_options_for_images_do_not_vanish_with_arrays(tmp_path: Path) -> None:
     """Arrays are the network's own inputs."""
     with pytest.raises(InvalidConfig, match="have no effect on"):
-        add(classifier(tmp_path), unlabelled=arrays(tmp_path, x=np.float32(RED)), mean=(0.5,))
+        add(classifier(tmp_path), samples=arrays(tmp_path, x=np.float32(RED)), mean=(0.5,))
 
 
 @pytest.mark.slow
@@ -252,7 +252,7 @@ def test_heads_are_exits_only_if_the_user_says_so(tmp_path: Path) -> None:
         v=EYE[::-1],
     )
     images = paint(tmp_path, blue="blue", green="lime", red="red")
-    plain = add(file, unlabelled=images, **PLAIN)
+    plain = add(file, samples=images, **PLAIN)
     assert (len(plain.manifest.exit_ends), plain.manifest.prediction_type) == (1, "tensors")
     assert_like_file(plain, file, np.float32(RED))
     with pytest.raises(InvalidModel, match="name it with --output, or give --exits"):
@@ -325,7 +325,7 @@ def test_a_name_of_two_outputs_is_refused_as_a_folder(tmp_path: Path) -> None:
         add(classifier(tmp_path), data=images, classes=("crane", "frog", "crane"))
     assert (
         add(
-            classifier(tmp_path), unlabelled=images, classes=("crane", "frog", "crane")
+            classifier(tmp_path), samples=images, classes=("crane", "frog", "crane")
         ).manifest.prediction_type
         == "class"
     )
@@ -356,5 +356,5 @@ def test_accuracy_near_chance_is_a_warning(tmp_path: Path) -> None:
 def test_logits_that_look_like_probabilities_are_a_warning(tmp_path: Path) -> None:
     """The graph does not show how they came to lie in 0..1."""
     file = classifier(tmp_path, w=np.linspace(0.1, 0.3, 60, dtype=np.float32).reshape(3, 20))
-    (warning,) = add(file, unlabelled=paint(tmp_path, red="red"), **PLAIN).manifest.warnings
+    (warning,) = add(file, samples=paint(tmp_path, red="red"), **PLAIN).manifest.warnings
     assert "--scores probabilities" in warning

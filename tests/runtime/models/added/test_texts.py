@@ -109,7 +109,7 @@ def test_a_module_of_the_hub_is_pooled_at_any_length(
     (tmp_path / "config.json").write_text('{"architectures": ["BertModel"]}')
     monkeypatch.setattr(hub, "fetch", lambda _: hub.Fetched(tmp_path, None))
     monkeypatch.setattr(hub, "_load_transformers", lambda *_: Encoder())
-    options = ModelOptions(unlabelled=arrays(tmp_path, input_ids=IDS, attention_mask=np.sign(IDS)))
+    options = ModelOptions(samples=arrays(tmp_path, input_ids=IDS, attention_mask=np.sign(IDS)))
     engine = Engine(
         build_spec(add_spec("hf://me/net", options if has_data else ModelOptions()), tmp_path)
     )
@@ -165,6 +165,5 @@ def test_large_matrix_products_get_int8_by_default(
     matrix = np.eye(width, dtype=np.float32)
     file = write(tmp_path, graph, first=matrix, second=matrix)
     assert (
-        add_spec(str(file), ModelOptions(unlabelled=arrays(tmp_path, x=matrix))).variants
-        == variants
+        add_spec(str(file), ModelOptions(samples=arrays(tmp_path, x=matrix))).variants == variants
     )

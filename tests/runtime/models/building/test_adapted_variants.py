@@ -129,7 +129,7 @@ def test_a_resolution_that_cannot_keep_the_signature_is_left_out(
     file = write(tmp_path, text, same=EYE[:, :, None, None], head=np.ones((768, 3), np.float32))
     manifest = add_file(
         file,
-        unlabelled=colours(tmp_path),
+        samples=colours(tmp_path),
         variants=("fp32", "fp32-8"),
         settings=Settings(prediction_type=prediction_type),
     ).manifest
@@ -160,7 +160,7 @@ def write_detector(folder: Path, side: int) -> Path:
 def test_boxes_are_in_the_coordinates_of_the_full_model(tmp_path: Path, variant: str) -> None:
     engine = add_file(
         write_detector(tmp_path, 32),
-        unlabelled=colours(tmp_path),
+        samples=colours(tmp_path),
         variants=("fp32", "fp32-16"),
         other_models=(f"nano={write_detector(tmp_path, 24)}",),
         settings=Settings(boxes="yolov8", **PLAIN),

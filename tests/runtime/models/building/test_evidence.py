@@ -206,7 +206,7 @@ def test_each_kind_of_prediction_has_evidence_that_can_fail(
     classes = None if prediction_type == "embedding" else ("a", "b", "c")
     evidence = add(
         file,
-        unlabelled=sample,
+        samples=sample,
         variants=BOTH_VARIANTS,
         prediction_type=prediction_type,
         classes=classes,
@@ -289,7 +289,7 @@ def test_small_values_count_in_an_output_of_unknown_meaning(
     )
     sample = arrays(tmp_path, x=np.random.default_rng(0).standard_normal((60, 8), np.float32))
     evidence = add(
-        file, unlabelled=sample, variants=BOTH_VARIANTS, prediction_type="tensors"
+        file, samples=sample, variants=BOTH_VARIANTS, prediction_type="tensors"
     ).manifest.evidence["int8"]
     assert (evidence.num_changed, evidence.num_examples) == (num_changed, 50)
 
@@ -310,7 +310,7 @@ def test_a_wrong_exit_changes_answers_unless_its_threshold_keeps_requests_from_i
         last=EYE,
     )
     sample = arrays(tmp_path, x=np.random.default_rng(0).standard_normal((150, 3), np.float32))
-    add(file, unlabelled=sample, has_exits=True, prediction_type="class")
+    add(file, samples=sample, has_exits=True, prediction_type="class")
     built = report(find_model(tmp_path))
     assert built.variants["fp32"].confidence.accuracy is None, "the sample has no labels"
     evidence = built.lossy_choices

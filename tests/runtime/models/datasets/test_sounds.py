@@ -115,7 +115,7 @@ def test_a_network_for_sounds_is_added(tmp_path: Path) -> None:
     assert (manifest.classes, manifest.sampling_rate_hz) == (("loud", "quiet"), RATE_HZ)
     assert manifest.variants["fp32"].accuracy["test"] == (1.0,)
     unlabelled = load_manifest(
-        build_spec(add_spec(FACTORY, ModelOptions(unlabelled=data, shape=(1, 1, 256))), tmp_path)
+        build_spec(add_spec(FACTORY, ModelOptions(samples=data, shape=(1, 1, 256))), tmp_path)
     )
     assert unlabelled.variants["fp32"].accuracy["test"] == (1.0,)
     with pytest.raises(InvalidConfig, match="or 1x16000 for sounds"):

@@ -139,7 +139,7 @@ def test_a_lack_of_memory_is_not_the_inputs_fault(tmp_path: Path) -> None:
         size = ReduceMax<axes=[1], keepdims=0>(x)  zeros = ConstantOfShape(size)
         sum = ReduceSum(zeros)  z = Cast<to=1>(x)  y = Add(z, sum)
     }"""
-    engine = add(write(tmp_path, graph), unlabelled=arrays(tmp_path, x=np.arange(8).reshape(4, 2)))
+    engine = add(write(tmp_path, graph), samples=arrays(tmp_path, x=np.arange(8).reshape(4, 2)))
     payload = pack([np.full((1, 3), 10**13)])
     stop = engine.manifest.num_stages
     run = Run(

@@ -47,7 +47,7 @@ IDS = itertools.count(1000)
 def model(tmp_path_factory: pytest.TempPathFactory) -> Path:
     folder = tmp_path_factory.mktemp("poison")
     file, examples = write_model(folder)
-    return build_spec(add_spec(file, ModelOptions(variants=("fp32",), unlabelled=examples)), folder)
+    return build_spec(add_spec(file, ModelOptions(variants=("fp32",), samples=examples)), folder)
 
 
 @pytest.fixture(autouse=True)

@@ -1,0 +1,126 @@
+"""`drlctl down`."""
+
+from __future__ import annotations
+
+import shutil
+from pathlib import Path
+from typing import TYPE_CHECKING, Annotated
+
+import typer
+
+from drlctl.console.output import print_text
+
+if TYPE_CHECKING:
+    from drlctl.operate.services import Unit
+
+
+def command(
+    folder: Annotated[
+        Path | None,
+        typer.Argument(
+            help=(
+                "Folder of one site, or of one machine that has joined a site [default: the usual"
+                " folders of both]."
+            ),
+            show_default=False,
+        ),
+    ] = None,
+    uninstall: Annotated[
+        bool,
+        typer.Option(
+            "--uninstall",
+            help=(
+                "Also delete the systemd services and the folders, with their keys and releases."
+                " The models that you have added are kept."
+            ),
+        ),
+    ] = False,
+    yes: Annotated[bool, typer.Option("--yes", help="Uninstall without asking.")] = False,
+) -> None:
+    """Stop the site or the node on this host, or uninstall it.
+
+    It stops `drlctl up`, `init` and `join`, including their systemd services, which then stay off
+    after a reboot. Nodes finish their requests first. To start again, run `drlctl init` or `drlctl
+    join`, with --service if you want one.
+    """
+    from drlctl.operate import systemd_units
+    from drlctl.runtime.host.platforms import require_posix
+    from drlctl.runtime.storage.files import get_machine_dir
+    from drlctl.site.folder import get_lasting_site_dir
+
+    require_posix()
+    given = [folder] if folder else [get_lasting_site_dir(), get_machine_dir()]
+    folders = [each.absolute() for each in given]
+    units = [unit for each in folders for unit in _list_services(each)]
+    to_delete = list(filter(_has_state, folders)) if uninstall else []
+    if to_delete and not yes:
+        listed = " and ".join(map(str, to_delete))
+        typer.confirm(f"Delete {listed}, with all keys and releases?", abort=True)
+
+    for unit in units:
+        systemd_units.disable(unit)
+        print_text(f"stopped {unit.file_name}")
+    num_commands = sum(map(_stop_commands, folders))
+
+    for unit in units if uninstall else ():
+        systemd_units.uninstall(unit)
+        print_text(f"deleted {unit.file_name}")
+    for each in to_delete:
+        _delete(each)
+    if not (units or num_commands or to_delete):
+        print_text(f"nothing is running in {' or '.join(map(str, folders))}")
+
+
+def _list_services(folder: Path) -> list[Unit]:
+    """The installed units of a site or a machine, nodes first."""
+    from drlctl.operate.services import make_controller_unit, make_node_unit
+    from drlctl.operate.systemd_units import is_installed
+    from drlctl.site.folder import NODE_NAME
+
+    units = make_node_unit(folder), make_node_unit(folder / NODE_NAME), make_controller_unit(folder)
+    return list(filter(is_installed, units))
+
+
+def _has_state(folder: Path) -> bool:
+    """Whether drlctl has made this folder, for a site, a machine or a disk image."""
+    from drlctl.site.first_boot import FIRST_BOOT_NAME
+    from drlctl.site.machine import MACHINE_NAME
+    from drlctl.site.members import has_members
+
+    is_machine = any((folder / name).exists() for name in (MACHINE_NAME, FIRST_BOOT_NAME))
+    return is_machine or has_members(folder)
+
+
+def _stop_commands(folder: Path) -> int:
+    """Stop the commands that run in a folder, and count them.
+
+    Raises SystemFailure if a process remains.
+    """
+    from drlctl.operate.stopping import stop_command
+    from drlctl.runtime.errors import SystemFailure
+    from drlctl.site.folder import NODE_NAME, UP_NAME, is_occupied, is_served
+
+    stopped = list(filter(stop_command, (folder / UP_NAME, folder)))
+    for each in stopped:
+        print_text(f"stopped the processes of {each}")
+
+    if is_served(folder) or any(map(is_occupied, (folder, folder / NODE_NAME, folder / UP_NAME))):
+        raise SystemFailure(
+            f"a process is still using {folder}, and this command cannot stop it; stop it where it"
+            " was started, such as in its terminal or container"
+        )
+    return len(stopped)
+
+
+def _delete(folder: Path) -> None:
+    """Delete the folder of a site or a machine."""
+    from drlctl.site.members import has_members
+
+    is_site = has_members(folder)
+    shutil.rmtree(folder.resolve())
+    print_text(f"deleted {folder}")
+    if not is_site:
+        print_text(
+            "To remove this machine from its site, run `drlctl token revoke --member NAME` on the"
+            " controller's host."
+        )
