@@ -100,9 +100,10 @@ def _stop_commands(folder: Path) -> int:
     from drlctl.runtime.errors import SystemFailure
     from drlctl.site.folder import NODE_NAME, UP_NAME, is_occupied, is_served
 
-    stopped = list(filter(stop_command, (folder / UP_NAME, folder)))
-    for each in stopped:
-        print_text(f"stopped the processes of {each}")
+    places = {folder / UP_NAME: "`drlctl up`", folder: f"the processes of {folder}"}
+    stopped = list(filter(stop_command, places))
+    for place in stopped:
+        print_text(f"stopped {places[place]}")
 
     if is_served(folder) or any(map(is_occupied, (folder, folder / NODE_NAME, folder / UP_NAME))):
         raise SystemFailure(

@@ -115,7 +115,7 @@ def command(
     policies: AllowPolicyOption = None,
     site: SiteOption = None,
 ) -> None:
-    """Start a site for several machines, with its controller on this one.
+    """Start a site that other machines can join.
 
     It prints the command with which other machines join, and runs until Ctrl-C or `drlctl down`.
     The site and these options are stored in one folder. So `drlctl init` alone restarts the site,

@@ -49,6 +49,7 @@ from drlctl.runtime.errors import (
 )
 from drlctl.runtime.host.software import SOFTWARE_VERSION
 from drlctl.runtime.messages import IDLE_PERIOD_S
+from drlctl.runtime.models.build import have_same_outputs
 from drlctl.runtime.storage.measurements import measure_once
 from drlctl.site.releases import Order, ReleaseFolder, RolloutMode, read_site_key
 from drlctl.site.site_config import (
@@ -171,18 +172,24 @@ def publish(
 
 
 def serves_network(site: Path, model_dir: Path) -> bool:
-    """Whether the site already serves a model of this name from the same ONNX file.
+    """Whether the site already serves a model of this name with the same network.
 
     The model may have other samples, and so other variants.
     """
     folder = ReleaseFolder(site)
     manifest = load_manifest(model_dir)
     number = folder.find_present()
-    if not number or not manifest.source_hash:
+    released = folder.read(number).release.models if number else ()
+    model = next((one for one in released if one.model == manifest.model), None)
+    if model is None:
         return False
 
-    served = [one for one in folder.read(number).release.models if one.model == manifest.model]
-    return any(folder.manifest(one).source_hash == manifest.source_hash for one in served)
+    served = folder.manifest(model)
+    if manifest.source_hash or served.source_hash:
+        return manifest.source_hash == served.source_hash
+    # A network from PyTorch has no such hash.
+    is_comparable = manifest.inputs == served.inputs
+    return is_comparable and have_same_outputs(folder.get_model_dir(model), model_dir)
 
 
 def assign_policy_spec(target: str, site: Path, model_dirs: Sequence[Path]) -> dict[str, str]:

@@ -216,13 +216,13 @@ def _format_time(time_s: float | None) -> str:
 
 
 def _format_bandwidth(bytes_per_s: float) -> str:
-    return f"{_format_number(bytes_per_s * 8 / 1e6)} Mbit/s"
+    return f"{_format_number(bytes_per_s * 8 / 1e6, digits=2)} Mbit/s"
 
 
 def _format_rate(rate_per_s: float) -> str:
-    return f"{_format_number(rate_per_s)} requests/s"
+    return f"{_format_number(rate_per_s, digits=2)} requests/s"
 
 
-def _format_number(value: float) -> str:
-    """A number with three significant digits, and without an exponent if it is large."""
-    return f"{value:,.0f}" if value >= 100 else f"{value:.3g}"
+def _format_number(value: float, digits: int = 3) -> str:
+    """A number with so many significant digits, but without an exponent if it is large."""
+    return f"{value:.0f}" if value >= 10 ** (digits - 1) else f"{value:.{digits}g}"

@@ -15,7 +15,7 @@ import numpy as np
 from msgspec.structs import replace
 
 from drlctl.console.output import ProgressLine, note
-from drlctl.runtime.artifacts.examples import load_examples, load_exit_results
+from drlctl.runtime.artifacts.examples import load_exit_results
 from drlctl.runtime.artifacts.losses import Evidence
 from drlctl.runtime.artifacts.manifest import MANIFEST_NAME, Manifest, load_manifest
 from drlctl.runtime.artifacts.tensor_types import TensorType
@@ -23,12 +23,10 @@ from drlctl.runtime.config.factories import import_from_here
 from drlctl.runtime.errors import InvalidConfig, InvalidModel
 from drlctl.runtime.host.extras import needs_extra
 from drlctl.runtime.host.progress import Progress
-from drlctl.runtime.inference.deviation import TOLERANCE, Tensors, measure_deviation
 from drlctl.runtime.inference.early_exit import take_exits
-from drlctl.runtime.inference.engine import Engine
 from drlctl.runtime.models.added.description import Setting, describe, describe_assumptions
 from drlctl.runtime.models.added.sources import fingerprint_source, is_source, name_target
-from drlctl.runtime.models.build import build_own, build_spec, ensure_model
+from drlctl.runtime.models.build import build_own, build_spec, ensure_model, have_same_outputs
 from drlctl.runtime.models.building.memory_use import measure_loaded_bytes
 from drlctl.runtime.models.registry import (
     Addition,
@@ -302,11 +300,7 @@ def compress_model(
     import_from_here()
     earlier = ensure_model(name, progress=progress)
     folder = build_spec(spec, progress=progress, earlier=earlier)
-    inputs = load_examples(earlier, "test").inputs(0)
-    full_variant = load_manifest(earlier).full_variant
-    new_outputs = _run_whole(folder, full_variant, inputs)
-    old_outputs = _run_whole(earlier, full_variant, inputs)
-    if measure_deviation(new_outputs, old_outputs).relative > TOLERANCE:
+    if not have_same_outputs(earlier, folder):
         shutil.rmtree(folder)
         raise InvalidModel(
             f"the network of {name!r} gives other outputs than when it was built; add or build it"
@@ -319,11 +313,6 @@ def compress_model(
 
     register(spec, folder=folder)
     return report(earlier, measure_memory=True), after
-
-
-def _run_whole(directory: Path, variant: str, inputs: Tensors) -> Tensors:
-    engine = Engine(directory)
-    return engine.run(variant, *engine.manifest.whole_segment, inputs)
 
 
 def report(directory: Path, *, measure_memory: bool = False) -> Built:
