@@ -44,3 +44,26 @@ def test_the_frames_of_an_image(tmp_path: Path) -> None:
 
     with pytest.raises(InvalidConfig, match="did you mean 'frames_per_image'"):
         drlctl.load_scenario("calm", settings=["workload.inputs.frames_per_picture=3"])
+
+
+@pytest.mark.parametrize(
+    ("old", "new"),
+    [
+        ("models add net.onnx --unlabelled images", "--samples"),
+        ("up --model net.onnx", "drlctl up MODEL"),
+        ("study techniques --model=net", "drlctl study techniques MODEL"),
+        ("demo --scenario calm", "drlctl demo SCENARIO"),
+        ("install hub", "drlctl doctor --install"),
+        ("move hall yard", "drlctl release --move"),
+        ("remove pi", "drlctl token revoke --member"),
+        ("report runs/own", "drlctl evaluate --report"),
+    ],
+)
+def test_the_command_line(old: str, new: str) -> None:
+    done = invoke_cli(*old.split())
+    assert (done.exit_code, new in done.stderr) == (2, True), done.stderr
+
+
+def test_the_samples() -> None:
+    with pytest.raises(InvalidConfig, match="is now `samples`"):
+        drlctl.add_model("net.onnx", unlabelled="images")

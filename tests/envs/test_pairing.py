@@ -4,6 +4,8 @@ command or key.
 
 from __future__ import annotations
 
+from pathlib import Path
+
 import msgspec
 import pytest
 
@@ -150,10 +152,7 @@ def with_background() -> Scenario:
         (
             with_codec(),
             InvalidProfile,
-            (
-                r"'int8\+zstd', which was not profiled on 'fp32'; .*drlctl profile digits-cnn calm"
-                r" digits-cnn"
-            ),
+            (r"'int8\+zstd', which was not profiled on 'fp32'; .*drlctl profile digits-cnn calm"),
         ),
         (
             with_deadline(),
@@ -170,7 +169,11 @@ def with_background() -> Scenario:
             InvalidProfile,
             "another training job .*; measure it with `drlctl profile rush-hours`",
         ),
-        (Scenario(name="mine"), InvalidProfile, "uses the real uplink, .*drlctl profile mine.toml"),
+        (
+            Scenario(name="mine"),
+            InvalidProfile,
+            "uses the real uplink, .*drlctl profile digits-cnn mine.toml",
+        ),
     ],
     ids=["codec", "deadline", "background", "job", "real link"],
 )
@@ -212,3 +215,17 @@ def test_a_slowed_cost_model_is_that_of_the_slowed_profile(name: str) -> None:
     for times in ("device_s", "edge_s", "cloud_s"):
         assert getattr(direct, times) == pytest.approx(getattr(of_profile, times), rel=1e-12)
     assert direct.files == of_profile.files
+
+
+def test_values_that_the_user_sets_are_never_stretched(tmp_path: Path) -> None:
+    """The SLO equals that of the built-in scenario, and is still the user's."""
+    path = tmp_path / "own.toml"
+    path.write_text('extends = "congested"\nworkload.rate_per_s = 7\n')
+    settings = ["workload.deadline_s=200ms", "topology.device.full_model_s=0.6"]
+    given = load_scenario(path, settings=settings)
+
+    chosen = pair(given, slower_model()).scenario
+    workload = chosen.workload
+    assert (workload.deadline_s, workload.rate_per_s, workload.burst_rate_per_s) == (0.2, 7, 20)
+    assert (chosen.topology.device.full_model_s, chosen.topology.edge.full_model_s) == (0.6, 0.04)
+    assert "stretched by 4: deadline 0.2 s" in describe_stretch(given, chosen)[0]

@@ -23,7 +23,7 @@ from drlctl.runtime.core.device.slo import InputSize, SloCounter
 from drlctl.runtime.core.machine import NodeMachine
 from drlctl.runtime.core.node_spec import DEVICE, EDGE, HostedModel
 from drlctl.runtime.core.policy import DevicePolicy, RequestLimits
-from drlctl.runtime.messages import MAX_NAME_CHARS, Decision, NodeTelemetry, TensorSpec
+from drlctl.runtime.messages import MAX_NAME_CHARS, Decision, NodeTelemetry, Speed, TensorSpec
 from drlctl.runtime.messages.common import LossLevel
 from drlctl.runtime.messages.verdict import (
     MAX_SERVERS,
@@ -72,6 +72,8 @@ class Measurements(NamedTuple):
     fastest_s: float = math.inf
     """The lowest latency of a response that was on time."""
     is_emulated: bool = False
+    has_fixed_times: bool = False
+    """Whether the device emulates its speed, which then holds for all variants."""
 
 
 def judge_device(
@@ -101,6 +103,7 @@ def judge_device(
         uplink_bytes_per_s=up.estimate.rate_bytes_per_s if up and has_bandwidth else None,
         rate_per_s=rate_per_s,
         is_emulated=node.is_emulated,
+        has_fixed_times=node.spec.has_fixed_times,
     )
 
     verdicts = []
@@ -161,7 +164,7 @@ def judge_slo(
     fastest = min(usable.values(), key=lambda way: way.compute_s, default=None)
 
     outage: Outage
-    if hosted.version not in measured.device.speeds:
+    if not _is_measured(hosted, best or full_model, measured):
         outage = "unknown"
     elif best is not None:
         outage = "full model" if best == full_model else "variant"
@@ -201,7 +204,7 @@ def _time_on_device(
     """Each variant and exit that the device can compute, the most accurate first."""
     manifest = hosted.manifest
     speed = device.speeds.get(hosted.version)
-    if speed is None or device.is_sick:
+    if speed is None or not speed.slowdowns or device.is_sick:
         return {}
 
     capacity = device.get_capacity(hosted.version)
@@ -225,6 +228,18 @@ def _rank_on_device(manifest: Manifest) -> list[Decision]:
             decision = manifest.decide_on_device(variant, exit)
             scores.setdefault(decision, estimate_agreement(manifest, decision) or accuracy)
     return sorted(scores, key=scores.__getitem__, reverse=True)
+
+
+def _is_measured(hosted: HostedModel, decision: Decision, measured: Measurements) -> bool:
+    """Whether the device has timed a decision's variant, or knows that it cannot hold any."""
+    speed = measured.device.speeds.get(hosted.version)
+    if speed is None:
+        return False
+
+    timed = dict(speed.slowdowns)
+    if decision.variant in speed.absent:
+        return bool(timed) or hosted.manifest.variants.keys() <= set(speed.absent)
+    return measured.has_fixed_times or decision.variant in timed
 
 
 def _is_on_time(way: DeviceTime, limits: RequestLimits, measured: Measurements) -> bool:
@@ -266,10 +281,11 @@ def _time_server(
 
     cut = decision.cuts[0]
     machines = [server.telemetry, device] if cut else [server.telemetry]
-    if any(hosted.version not in machine.speeds for machine in machines):
-        return ServerTime(server.name, "unmeasured")
-    if any(decision.variant in machine.speeds[hosted.version].absent for machine in machines):
+    speeds = [machine.speeds.get(hosted.version, Speed()) for machine in machines]
+    if any(decision.variant in speed.absent for speed in speeds):
         return ServerTime(server.name, "too large")
+    if not all(speed.slowdowns for speed in speeds):
+        return ServerTime(server.name, "unmeasured")
 
     compute_s = _estimate_compute_s(hosted, server.telemetry, decision, EDGE, size)
     if cut:

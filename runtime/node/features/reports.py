@@ -39,7 +39,7 @@ from drlctl.runtime.core.events import (
 )
 from drlctl.runtime.core.machine import NodeMachine
 from drlctl.runtime.core.peers.connection import Connection
-from drlctl.runtime.core.peers.heartbeat import find_next_multiple
+from drlctl.runtime.core.peers.heartbeat import find_next_multiple, hurry
 from drlctl.runtime.core.plugins import Extension, Notice, RequestHook, RestChanged
 from drlctl.runtime.host.software import SOFTWARE_VERSION
 from drlctl.runtime.messages import (
@@ -101,6 +101,11 @@ RECORD_BYTES = 1100
 """The usual size of one request in a report."""
 REPLY_TIMEOUT_S = 0.9
 """The controller is away if it has not answered a report for this time."""
+ASK_SPEEDS_S = 20.0
+"""How long after a release a resting device pings at each tick for the speeds of its servers.
+
+Servers measure a model within seconds. The limit saves traffic if one never does.
+"""
 
 
 class Record(msgspec.Struct):
@@ -290,6 +295,8 @@ class DeviceReports(Extension, RequestHook[DeviceRequest]):
         self.next_tick_at_s = 0.0 if self._has_reader else math.inf
         self._records: list[Record] = []
         self._candidate = releases.rollout.candidate
+        self._release = releases.view.present
+        self._asks_until_s = -math.inf
         self._rest_s = self._reported_at_s = 0.0
         self._reported: object = None
         """The state in the last report. A resting device reports a change at once."""
@@ -397,14 +404,31 @@ class DeviceReports(Extension, RequestHook[DeviceRequest]):
             self.next_tick_at_s = min(self.next_tick_at_s, at_s)
 
     def _tick(self, at_s: float) -> list[Send]:
-        if self._rest_s and self._reported != (state := self._summarise_state(at_s)):
-            self._reported = state
-            self._state_at_s = -math.inf
-            self.report_at(at_s)
+        if self._rest_s:
+            verdicts = self._judge_slo(at_s)
+            self._ask_for_speeds(verdicts, at_s)
+            if self._reported != (state := self._summarise_state(verdicts, at_s)):
+                self._reported = state
+                self._state_at_s = -math.inf
+                self.report_at(at_s)
+
         out: list[Send] = []
         while at_s >= self.next_tick_at_s or len(self._records) >= MAX_ENDED:
             out += self._report(at_s)
         return out
+
+    def _ask_for_speeds(self, verdicts: SloVerdicts, at_s: float) -> None:
+        """Ping the servers after a release until they have measured it.
+
+        A resting device would otherwise take up to a minute to complete its verdict.
+        """
+        if self._release != self._releases.view.present:
+            self._release = self._releases.view.present
+            self._asks_until_s = at_s + ASK_SPEEDS_S
+
+        if at_s < self._asks_until_s and not all(verdict.is_measured for verdict in verdicts):
+            for peer in self._node.peers.routes:
+                hurry(peer.connection.heartbeat, at_s)
 
     def _find_next_at_s(self, at_s: float) -> float:
         """The time of the next report.
@@ -514,7 +538,7 @@ class DeviceReports(Extension, RequestHook[DeviceRequest]):
             return self._edges.list_reports(at_s)
         return ()
 
-    def _summarise_state(self, at_s: float) -> object:
+    def _summarise_state(self, verdicts: SloVerdicts, at_s: float) -> object:
         """A value that changes with any state of which the controller should hear at once."""
         node = self._node
         routes = [(route.edge, route.state) for route in self._report_routes(at_s)]
@@ -525,7 +549,7 @@ class DeviceReports(Extension, RequestHook[DeviceRequest]):
             routes,
             node.condition.membership,
             set(node.condition.faults),
-            [(one.is_measured, one.outage, one.least_s is None) for one in self._judge_slo(at_s)],
+            [(one.is_measured, one.outage, one.least_s is None) for one in verdicts],
         )
 
     def _fit_link(self, report: DeviceReport, at_s: float) -> DeviceReport | None:

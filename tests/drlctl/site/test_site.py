@@ -86,6 +86,7 @@ def test_machines_join_serve_without_the_controller_and_are_removed(tmp_path: Pa
         first_start = stack.enter_context(running(device, *joining))
         client = stack.enter_context(Client(address))
         until(lambda: computes(client, "fp32 x2 d2-e7"), LIMIT_S)
+        until(lambda: "digits-cnn on pi: SLO 2 s" in (device / "log").read_text(), LIMIT_S)
 
         stack.enter_context(
             running(cloud, "join", for_cloud, "--name", "big", "--listen", free_address())
@@ -124,8 +125,10 @@ def test_machines_join_serve_without_the_controller_and_are_removed(tmp_path: Pa
         for process in (init, second_start):
             process.kill()
             process.wait()
-        stack.enter_context(running(device, "join"))
+        third_start = stack.enter_context(running(device, "join"))
         until(lambda: computes(client, "fp32 x2 d7-e7"), LIMIT_S)
+        assert run_cli("down", env=environment(device)).returncode == 0
+        assert third_start.poll() == 0
 
 
 @pytest.mark.long

@@ -38,7 +38,7 @@ from drlctl.operate.publishing import change_site_config, publish
 from drlctl.operate.releasing import release_trained
 from drlctl.policy.model_policy import ModelPolicy
 from drlctl.policy.pretrained import make_general_policy, measure_reference
-from drlctl.runtime.artifacts.manifest import MANIFEST_NAME, load_manifest
+from drlctl.runtime.artifacts.manifest import load_manifest
 from drlctl.runtime.artifacts.release import Release
 from drlctl.runtime.errors import InvalidConfig, InvalidInput, InvalidRelease
 from drlctl.runtime.inference.engine import Engine
@@ -48,8 +48,6 @@ from drlctl.runtime.models.build import build_own
 from drlctl.runtime.models.spec.options import ModelOptions
 from drlctl.runtime.models.spec.settings import Settings
 from drlctl.runtime.node.config import NodeConfig
-from drlctl.runtime.profiling.profile import Profile
-from drlctl.runtime.profiling.reference import build_reference_profile
 from drlctl.site.machine import Machine
 from drlctl.site.releases import ReleaseFolder, RolloutState, order_rollback
 from drlctl.site.site_config import (
@@ -92,22 +90,6 @@ def versions(tmp_path_factory: pytest.TempPathFactory) -> Iterator[list[Path]]:
                 shutil.copytree(build_own(add_spec(str(file), options)), folder / "built")
             )
         yield folders
-
-
-@pytest.fixture(autouse=True)
-def measuring_once(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Time the codecs of each model only once, so that policies are quick to make and can be
-    compared.
-    """
-    known: dict[object, Profile] = {}
-
-    def measure(model_dir: Path, codecs: list[str]) -> Profile:
-        key = ((model_dir / MANIFEST_NAME).read_bytes(), *codecs)
-        if key not in known:
-            known[key] = build_reference_profile(model_dir, codecs)
-        return known[key]
-
-    monkeypatch.setattr("drlctl.policy.pretrained.build_reference_profile", measure)
 
 
 def found_site(folder: Path, model_dir: Path) -> Path:
@@ -505,6 +487,8 @@ def test_the_privacy_of_a_variant_is_measured_once_when_it_is_first_allowed(
         return [SimpleNamespace(ssim=0.1)] * (engine.manifest.num_stages + 1)
 
     monkeypatch.setattr("drlctl.operate.privacy.measure_privacy", measure_privacy)
+    # These made-up results must not reach the real cache.
+    monkeypatch.setattr("drlctl.runtime.storage.measurements.get_cache_dir", lambda: tmp_path)
     site = found_site(tmp_path / "site", digits_model)
     for degrades, variants in (
         ("[]", ["fp32"]),
@@ -518,6 +502,14 @@ def test_the_privacy_of_a_variant_is_measured_once_when_it_is_first_allowed(
         )
         carry_out(site)
         assert attacked == variants
+
+    # `drlctl up` makes a new site at each start, which must repeat no measurement.
+    monkeypatch.delattr("drlctl.policy.pretrained.build_reference_profile")
+    again = found_site(tmp_path / "again", digits_model)
+    publish(again, settings=["workload.max_similarity=0.5", "lossy.under_pressure=[]"], tell=print)
+    carry_out(again)
+    assert attacked == ["fp32", "int8"]
+    assert read_policy(again).cost_model.similarity
 
 
 def test_each_version_gets_its_own_measurements_of_privacy(

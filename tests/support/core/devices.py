@@ -46,6 +46,10 @@ class FixedPolicy:
     def digest(self) -> str:
         return self.character * 64
 
+    @property
+    def decisions(self) -> tuple[Decision, ...]:
+        return (self.decision,) if self.decision else ()
+
     def decide(self, observation: Observation) -> OwnDecision:
         self.seen = observation
         return OwnDecision(self.decision, self.reason, 0.001)

@@ -95,6 +95,7 @@ from drlctl.runtime.messages import (
     WeightsQuery,
     Work,
 )
+from drlctl.runtime.messages.verdict import DeviceTime, ServerTime, SloVerdict, VerdictSummary
 from drlctl.runtime.node.features.reports import summarise_outcome
 
 DECISION = Decision(model="m", variant="int8", cuts=(1, 3), exit=1)
@@ -133,6 +134,19 @@ def reply(body: object) -> Reply:
     return Reply(job="j", client="a", id=(b"1234", 2), body=body, dwell_s=0.1)
 
 
+VERDICT = SloVerdict(
+    model="tiny",
+    slo_s=0.5,
+    is_emulated=False,
+    input_bytes=40_000,
+    is_input_assumed=False,
+    rate_per_s=2.0,
+    uplink_bytes_per_s=1e6,
+    full_model=DeviceTime("", 0.6, 1.7),
+    servers=(ServerTime("edge", "usable", 0.08, 1e5),),
+    outage="variant",
+    fallback=DeviceTime("int8", 0.3, 3.3, 0.95),
+)
 CASES: list[tuple[Message, list[np.ndarray]]] = [
     (Submit(request_id=1, model="m", deadline_s=0.3), [IMAGE]),
     (Submit(request_id=1, model="m", deadline_s=0.3, decision=DECISION, waited_s=0.001), [IMAGE]),
@@ -244,7 +258,16 @@ CASES: list[tuple[Message, list[np.ndarray]]] = [
         ),
         [],
     ),
-    (ControllerReport(request_id=1, pid=1, stopping=False, decisions={"policy/policy": 1}), []),
+    (
+        ControllerReport(
+            request_id=1,
+            pid=1,
+            stopping=False,
+            decisions={"policy/policy": 1},
+            verdicts=(VerdictSummary("d", VERDICT, 2),),
+        ),
+        [],
+    ),
     (FitStart(request_id=1, job=JOB, role="root", clients=("a", "b")), []),
     (FitReady(request_id=1, num_examples=10, num_parameters=1000), []),
     (FitQuery(request_id=1, job="j", since_round=3), []),

@@ -26,6 +26,7 @@ from drlctl.runtime.messages import (
     ManifestQuery,
     NodeTelemetry,
     Outcome,
+    Ping,
     Pong,
     ReleaseRef,
     ReleaseView,
@@ -41,6 +42,7 @@ from drlctl.runtime.node.features.releases import HANDOVER_S, LINGER_S, Releases
 from drlctl.runtime.transport.codecs.payload import pack
 from tests.support.core.devices import ON_DEVICE, ON_EDGE, FixedPolicy, tell_as_controller
 from tests.support.core.exact_site import ExactSite
+from tests.support.core.idle import run_idle
 from tests.support.core.machines import (
     CONTROLLER,
     LOGITS,
@@ -329,3 +331,23 @@ def test_a_node_decodes_no_outputs_of_a_peer() -> None:
         source="up",
     )
     assert not sent(device.handle(replace(result, payload=pack([LOGITS], "identity+zstd"))), "down")
+
+
+def test_an_idle_device_asks_its_servers_for_their_speeds_after_a_release() -> None:
+    """This edge never measures the model, so the device gives up."""
+    device = make_device(controller=True, limits=RequestLimits(0.5))
+    tell_as_controller(device, Rollout(present=FIRST))
+    device.handle(loaded(FIRST, OLD, FixedPolicy("a")))
+    run_idle(device, 1.0, 125.0)
+    tell_as_controller(device, Rollout(present=SECOND), 125.0)
+    device.handle(loaded(SECOND, NEW, FixedPolicy("b"), 125.0))
+
+    def count_pings(seconds: range) -> int:
+        messages = []
+        for second in seconds:
+            device.handle(Tick(at_s=second))  # the process ticks once a second
+            messages += run_idle(device, second, second + 1)
+        return sum(isinstance(message, Ping) for message in messages)
+
+    assert count_pings(range(126, 150)) > 5
+    assert count_pings(range(150, 175)) == 0

@@ -1,0 +1,208 @@
+"""Tests of the SLO verdict, and of the warning about an SLO that no machine can meet."""
+
+from __future__ import annotations
+
+from unittest.mock import Mock
+
+import msgspec
+import pytest
+from msgspec.structs import replace
+
+from drlctl.monitoring.health import judge_node
+from drlctl.runtime.artifacts.losses import Allowance
+from drlctl.runtime.artifacts.manifest import ImageInput, Manifest
+from drlctl.runtime.core.device.machine import DeviceMachine
+from drlctl.runtime.core.device.slo import InputSize
+from drlctl.runtime.core.device.verdict import MeasuredServer, Measurements, judge_slo
+from drlctl.runtime.core.events import Tick
+from drlctl.runtime.core.node_spec import HostedModel
+from drlctl.runtime.core.policy import RequestLimits
+from drlctl.runtime.messages import Decision, NodeTelemetry, Pong, Speed
+from drlctl.runtime.messages.goals import DeviceGoals
+from drlctl.runtime.messages.verdict import SloVerdict, summarise_verdicts
+from drlctl.runtime.transport.frames import HEADER_BYTES
+from tests.support.core.machines import LOGITS, computed, make_device, received, submit
+from tests.support.policies.lossy import EXACT, FULL, INT8, OWN
+
+
+def make_speeds(full_model_s: float) -> dict[str, Speed]:
+    return {OWN.version: Speed((("fp32", full_model_s / OWN.full_reference_s),))}
+
+
+def make_site(limits: RequestLimits, *, is_edge_measured: bool = True) -> DeviceMachine:
+    """The full model takes 1 s on the device, and 100 ms and a round trip of 40 ms on the edge."""
+    policy = Mock(decisions=(EXACT, INT8), digest="", failure="", fallback=Mock(drift=()))
+    device = make_device(manifest=OWN, limits=limits, policy=policy)
+    device.handle(Tick(at_s=0.7, speeds=make_speeds(1.0)))
+
+    edge = NodeTelemetry(tier="edge", speeds=make_speeds(0.1) if is_edge_measured else {})
+    device.handle(received(Pong(sequence=1, nodes=(edge,)), at_s=0.74, source="up"))
+    device.node.peers.up.estimate.delay_s = 0.02
+    return device
+
+
+def list_warnings(device: DeviceMachine) -> list[str]:
+    return [each.text for each in judge_node("pi", device.status(0, 1.0)) if each.kind == "goal"]
+
+
+@pytest.mark.parametrize(
+    ("limits", "least"),
+    [(RequestLimits(0.1), "140 ms"), (RequestLimits(0.5, max_similarity=0), "1 s")],
+)
+def test_an_infeasible_slo_is_a_problem_at_once(limits: RequestLimits, least: str) -> None:
+    (warning,) = list_warnings(make_site(limits))
+    assert warning.startswith(f"SLO infeasible on pi: tiny needs {least}")
+
+
+@pytest.mark.parametrize(
+    "limits",
+    [RequestLimits(), RequestLimits(0.13), RequestLimits(0.1, allowance=Allowance(degrades=True))],
+)
+def test_an_slo_within_reach_gets_no_warning(limits: RequestLimits) -> None:
+    assert not list_warnings(make_site(limits))
+
+
+def test_an_unmeasured_or_lost_server_may_be_fast_enough() -> None:
+    assert not list_warnings(make_site(RequestLimits(0.1), is_edge_measured=False))
+
+    device = make_site(RequestLimits(0.5))
+    device.node.peers.up.mark_lost("test")
+    assert not list_warnings(device)
+
+
+def test_a_response_within_the_slo_refutes_the_estimate() -> None:
+    device = make_site(RequestLimits(0.1))
+    device.handle(submit(0, 0.8, EXACT, deadline_s=5.0))
+    device.handle(computed(0, 0.8, 0.85, [LOGITS]))
+    assert not list_warnings(device)
+
+
+def test_a_device_judges_by_its_last_request() -> None:
+    device = make_site(RequestLimits(0.5))
+    assert device.status(0, 0.8).verdicts[0].is_input_assumed
+
+    device.handle(submit(0, 0.8, EXACT))
+    assert not device.status(0, 0.9).verdicts[0].is_input_assumed
+
+
+DEGRADE = RequestLimits(0.5, allowance=Allowance(degrades=True))
+WITHOUT_VARIANTS = replace(OWN, variants={"fp32": FULL}, evidence={})
+INPUT = InputSize(50_000 - 2 * HEADER_BYTES, is_file=False, scale=1.0, wants_objects=True)
+
+
+def judge(
+    limits: RequestLimits,
+    device_s: float = 0.62,
+    manifest: Manifest = OWN,
+    decisions: tuple[Decision, ...] = (EXACT, INT8),
+    **changes: object,
+) -> SloVerdict:
+    """The edge takes 80 ms and a round trip of 20 ms. On the device, int8 takes 4/31 of fp32."""
+
+    def measure(full_model_s: float) -> dict[str, Speed]:
+        slowdown = full_model_s / manifest.full_reference_s
+        return {manifest.version: Speed(tuple((name, slowdown) for name in manifest.variants))}
+
+    edge = MeasuredServer("hall", NodeTelemetry(tier="edge", speeds=measure(0.08)), 0.02)
+    measured = Measurements(
+        NodeTelemetry(tier="device", speeds=measure(device_s)), [edge], last_input=INPUT
+    )
+    hosted = HostedModel("tiny", manifest, manifest.version)
+    usable = [each for each in decisions if each.variant in manifest.variants]
+    return judge_slo(hosted, usable, limits, measured._replace(**changes))
+
+
+def test_the_text_has_times_bandwidth_outage_and_remedy() -> None:
+    """50 kB must cross the link in the 400 ms that the edge leaves of the SLO."""
+    assert judge(RequestLimits(0.5), manifest=WITHOUT_VARIANTS).describe("pi") == [
+        f"tiny on pi: SLO 500 ms, last input {INPUT.num_bytes / 1e3:.1f} kB",
+        "  device    620 ms  too slow for the SLO",
+        "  hall       80 ms  needs 1 Mbit/s or more to meet the SLO",
+        "  Outage: expect late responses; the full model takes 620 ms.",
+        "  To build smaller variants, run: drlctl release --degrade --samples FOLDER",
+    ]
+
+
+@pytest.mark.parametrize(
+    ("verdict", "outage", "losses", "remedy"),
+    [
+        (judge(RequestLimits(0.5), 0.4), "full model", "", ""),
+        (judge(DEGRADE, 0.4), "full model", "", ""),
+        (judge(DEGRADE), "variant", "int8", ""),
+        (judge(RequestLimits(0.5)), "late", "", "degrade"),
+        (judge(RequestLimits(0.5), 0.45), "late", "", "degrade"),  # within the noise
+        (judge(RequestLimits(0.5), 0.4, rate_per_s=3.0), "late", "", "degrade"),
+        (judge(DEGRADE, 0.4, rate_per_s=3.0), "variant", "int8", ""),
+        (judge(DEGRADE, decisions=(EXACT,)), "late", "", "policy"),
+        (judge(DEGRADE, 6.2), "late", "int8", "hardware"),
+        (judge(DEGRADE, manifest=WITHOUT_VARIANTS), "late", "", "samples"),
+    ],
+)
+def test_an_outage(verdict: SloVerdict, outage: str, losses: str, remedy: str) -> None:
+    assert (verdict.outage, verdict.fallback.losses, verdict.remedy) == (outage, losses, remedy)
+    assert msgspec.msgpack.decode(msgspec.msgpack.encode(verdict), type=SloVerdict) == verdict
+
+
+@pytest.mark.parametrize(
+    ("speed", "outage"),
+    [
+        (None, "unknown"),
+        (Speed(absent=("int8",)), "unknown"),
+        (Speed((("fp32", 20.0),)), "unknown"),  # int8 would be fast enough, but was not timed
+        (Speed(absent=("fp32", "int8")), "no response"),
+        (Speed((("int8", 20.0),), absent=("fp32",)), "variant"),
+    ],
+)
+def test_on_time_needs_a_measurement(speed: Speed | None, outage: str) -> None:
+    device = NodeTelemetry(tier="device", speeds={OWN.version: speed} if speed else {})
+    verdict = judge(DEGRADE, device=device)
+    assert verdict.outage == outage
+    assert any("on time" in line for line in verdict.describe("pi")) == (outage == "variant")
+
+
+def test_decoding_a_large_file_counts() -> None:
+    manifest = replace(OWN, images=ImageInput(decode_s_per_byte=1e-6))
+    verdicts = [
+        judge(RequestLimits(0.5), 0.4, manifest, last_input=INPUT._replace(is_file=is_file))
+        for is_file in (False, True)
+    ]
+    assert [verdict.outage for verdict in verdicts] == ["full model", "late"]
+
+
+def test_a_cap_on_degraded_responses_is_stated() -> None:
+    verdict = judge(replace(DEGRADE, goals=DeviceGoals(max_degraded=0.2)))
+    assert "Beyond 20% degraded responses" in verdict.describe("pi")[-1]
+
+
+@pytest.mark.parametrize(
+    ("verdict", "state"),
+    [
+        (judge(RequestLimits(0.09)), "too slow"),
+        (judge(RequestLimits(0.5, max_similarity=0.5)), "forbidden"),
+        (judge(DEGRADE, servers=[MeasuredServer("hall", None)]), "unavailable"),
+        (
+            judge(DEGRADE, servers=[MeasuredServer("hall", NodeTelemetry(tier="edge"))]),
+            "unmeasured",
+        ),
+    ],
+)
+def test_a_server_that_cannot_help_gets_no_bandwidth(verdict: SloVerdict, state: str) -> None:
+    assert [(one.state, one.needed_bytes_per_s) for one in verdict.servers] == [(state, None)]
+
+
+def test_a_privacy_limit_keeps_stages_on_the_device() -> None:
+    """The first of three stages takes 200 ms there."""
+    measured = replace(FULL, reconstruction_ssim=(1.0, 0.4, 0.2, 0.1))
+    manifest = replace(WITHOUT_VARIANTS, variants={"fp32": measured})
+    (server,) = judge(RequestLimits(0.5, max_similarity=0.5), manifest=manifest).servers
+    assert server.compute_s == pytest.approx(0.2 + 0.08 * 21 / 31)
+
+
+def test_a_site_shows_its_worst_device() -> None:
+    verdicts = {
+        "fast": [judge(DEGRADE, 0.1)],
+        "slow": [judge(DEGRADE, 9.0)],
+        "pi": [judge(DEGRADE)],
+    }
+    (summary,) = summarise_verdicts(verdicts)
+    assert summary.describe()[0].startswith("tiny on slow, the worst of 3 devices: ")
