@@ -56,6 +56,7 @@ SMALLER_KEYS = (
     "objective.energy_per_joule",
 )
 """The keys that it divides by its factor."""
+STRETCHED_KEYS = (*LONGER_KEYS, *SMALLER_KEYS)
 
 
 class Techniques(NamedTuple):
@@ -203,7 +204,7 @@ class Scenario(Config, kw_only=True):
     A built-in scenario's times hold for it, and are stretched for a slower model.
     """
     fixed_keys: tuple[str, ...] = ()
-    """Keys that are never stretched. drlctl lists here those that your file or options have set."""
+    """Keys that are not stretched. Default: those that your file sets. Options add theirs."""
     profile: FilePath = ""
     """Profile of the machines that the scenario is for, as `drlctl profile --site` writes it.
 
@@ -259,6 +260,10 @@ class Scenario(Config, kw_only=True):
         super().__post_init__()
         if len(set(self.codecs)) != len(self.codecs):
             raise ValueError(f"codecs must have no name twice, got {list(self.codecs)}")
+
+        for key in self.fixed_keys:
+            if key not in STRETCHED_KEYS:
+                raise ValueError(describe_unknown_name("key in fixed_keys", key, STRETCHED_KEYS))
 
         for name in self.codecs:
             find_codec(name)
@@ -543,7 +548,9 @@ def load_scenario(
         decode_scenario(extend_tables(own_tables, str(path)), str(path)), path.parent
     )
     check_files(scenario, allowed, path)
-    return override_settings(_fix_keys(scenario, own_tables), settings)
+    if "fixed_keys" not in own_tables:
+        scenario = _fix_keys(scenario, own_tables)
+    return override_settings(scenario, settings)
 
 
 def override_settings(scenario: Scenario, settings: Sequence[str] | None) -> Scenario:
@@ -572,7 +579,7 @@ def _fix_keys(scenario: Scenario, *given: dict[str, Any]) -> Scenario:
     """Protect the values in these tables, which the user has written, from being stretched."""
     keys = [
         key
-        for key in (*LONGER_KEYS, *SMALLER_KEYS)
+        for key in STRETCHED_KEYS
         if key in scenario.fixed_keys or any(_has_key(tables, key) for tables in given)
     ]
     return replace(scenario, fixed_keys=tuple(keys))

@@ -48,8 +48,8 @@ from drlctl.runtime.errors import (
     describe_unknown_name,
 )
 from drlctl.runtime.host.software import SOFTWARE_VERSION
+from drlctl.runtime.inference.engine import have_same_outputs
 from drlctl.runtime.messages import IDLE_PERIOD_S
-from drlctl.runtime.models.build import have_same_outputs
 from drlctl.runtime.storage.measurements import measure_once
 from drlctl.site.releases import Order, ReleaseFolder, RolloutMode, read_site_key
 from drlctl.site.site_config import (

@@ -35,7 +35,7 @@ from onnxruntime.capi.onnxruntime_pybind11_state import InvalidArgument
 from safetensors import SafetensorError
 from safetensors.numpy import load as load_tensors
 
-from drlctl.runtime.artifacts.examples import draw_tensor
+from drlctl.runtime.artifacts.examples import draw_tensor, load_examples
 from drlctl.runtime.artifacts.manifest import (
     Manifest,
     SegmentFile,
@@ -56,6 +56,7 @@ from drlctl.runtime.errors import (
 from drlctl.runtime.host.limits import return_free_memory
 from drlctl.runtime.inference.backend import BackendSession
 from drlctl.runtime.inference.batching import stack, unstack
+from drlctl.runtime.inference.deviation import TOLERANCE, measure_deviation
 from drlctl.runtime.inference.merged_shapes import merge_shapes
 from drlctl.runtime.inference.own_inputs import OwnInputs
 from drlctl.runtime.inference.providers import BACKEND, CPU, BackendConfig, append_cpu
@@ -714,3 +715,13 @@ def _make_trial_inputs(manifest: Manifest, variant: str, cut: int) -> Sequence[n
     if cut == 0 and manifest.own_inputs:
         return OwnInputs(manifest).convert(tensors)
     return tensors
+
+
+def have_same_outputs(earlier: Path, later: Path) -> bool:
+    """Whether the full models in two folders agree on an example of the earlier one."""
+    inputs = load_examples(earlier, "test").inputs(0)
+    new_outputs, old_outputs = (
+        engine.run(engine.manifest.full_variant, *engine.manifest.whole_segment, inputs)
+        for engine in (Engine(later), Engine(earlier))
+    )
+    return measure_deviation(new_outputs, old_outputs).relative <= TOLERANCE

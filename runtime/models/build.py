@@ -22,13 +22,10 @@ from typing import NamedTuple
 
 import msgspec
 
-from drlctl.runtime.artifacts.examples import load_examples
 from drlctl.runtime.errors import InvalidInput, UnknownModel
 from drlctl.runtime.host.extras import needs_extra
 from drlctl.runtime.host.progress import Progress, ignore_progress
 from drlctl.runtime.host.software import SOFTWARE_VERSION
-from drlctl.runtime.inference.deviation import TOLERANCE, measure_deviation
-from drlctl.runtime.inference.engine import Engine
 from drlctl.runtime.models.added.fitted_spec import make_fitted_spec
 from drlctl.runtime.models.added.imported_files import import_file
 from drlctl.runtime.models.folders import (
@@ -124,16 +121,6 @@ def build_own(
     directory = build_spec(spec, progress=progress)
     register(spec, directory, source, addition)
     return directory
-
-
-def have_same_outputs(earlier: Path, later: Path) -> bool:
-    """Whether the full models in two folders agree on an example of the earlier one."""
-    inputs = load_examples(earlier, "test").inputs(0)
-    new_outputs, old_outputs = (
-        engine.run(engine.manifest.full_variant, *engine.manifest.whole_segment, inputs)
-        for engine in (Engine(later), Engine(earlier))
-    )
-    return measure_deviation(new_outputs, old_outputs).relative <= TOLERANCE
 
 
 class NewVersion(NamedTuple):

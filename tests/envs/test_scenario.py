@@ -255,7 +255,9 @@ def test_a_setting_changes_only_its_key(name: str) -> None:
         name, settings=["workload.deadline_s=7", "description=plain text", "workload.deadline_s=9"]
     )
     workload = msgspec.structs.replace(scenario.workload, deadline_s=9.0)
-    assert changed == msgspec.structs.replace(scenario, workload=workload, description="plain text")
+    assert changed == msgspec.structs.replace(
+        scenario, workload=workload, description="plain text", fixed_keys=("workload.deadline_s",)
+    )
 
 
 def test_settings_take_tables_and_paths(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

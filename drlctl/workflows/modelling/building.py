@@ -24,9 +24,10 @@ from drlctl.runtime.errors import InvalidConfig, InvalidModel
 from drlctl.runtime.host.extras import needs_extra
 from drlctl.runtime.host.progress import Progress
 from drlctl.runtime.inference.early_exit import take_exits
+from drlctl.runtime.inference.engine import have_same_outputs
 from drlctl.runtime.models.added.description import Setting, describe, describe_assumptions
 from drlctl.runtime.models.added.sources import fingerprint_source, is_source, name_target
-from drlctl.runtime.models.build import build_own, build_spec, ensure_model, have_same_outputs
+from drlctl.runtime.models.build import build_own, build_spec, ensure_model
 from drlctl.runtime.models.building.memory_use import measure_loaded_bytes
 from drlctl.runtime.models.registry import (
     Addition,

@@ -178,7 +178,8 @@ def test_a_shipped_scenario_reaches_the_nodes_and_prints_as_the_same_scenario(
     scenario = load_scenario(name)
     text = change_site_config("", scenario, [])
     (tmp_path / "site.toml").write_text(text)
-    assert parse_site_config(text) == load_scenario(tmp_path / "site.toml") == scenario
+    from_file = replace(load_scenario(tmp_path / "site.toml"), fixed_keys=())
+    assert parse_site_config(text) == from_file == scenario
     for tier in TIERS:
         topology = configure(tier, text).topology
         assert (topology.tier(tier), topology.links) == (
@@ -510,6 +511,11 @@ def test_the_privacy_of_a_variant_is_measured_once_when_it_is_first_allowed(
     carry_out(again)
     assert attacked == ["fp32", "int8"]
     assert read_policy(again).cost_model.similarity
+
+
+def test_a_site_config_has_no_key_that_older_nodes_refuse() -> None:
+    scenario = load_scenario("local", settings=["workload.deadline_s=500ms"])
+    assert "fixed_keys" not in change_site_config("", scenario, [])
 
 
 def test_each_version_gets_its_own_measurements_of_privacy(

@@ -335,17 +335,18 @@ def test_a_node_decodes_no_outputs_of_a_peer() -> None:
 
 def test_an_idle_device_asks_its_servers_for_their_speeds_after_a_release() -> None:
     """This edge never measures the model, so the device gives up."""
-    device = make_device(controller=True, limits=RequestLimits(0.5))
-    tell_as_controller(device, Rollout(present=FIRST))
+    limits = msgspec.json.encode(RequestLimits(0.5))
+    device = make_device(controller=True)
+    tell_as_controller(device, Rollout(present=FIRST, limits=limits))
     device.handle(loaded(FIRST, OLD, FixedPolicy("a")))
     run_idle(device, 1.0, 125.0)
-    tell_as_controller(device, Rollout(present=SECOND), 125.0)
+    tell_as_controller(device, Rollout(present=SECOND, limits=limits), 125.0)
     device.handle(loaded(SECOND, NEW, FixedPolicy("b"), 125.0))
 
     def count_pings(seconds: range) -> int:
         messages = []
         for second in seconds:
-            device.handle(Tick(at_s=second))  # the process ticks once a second
+            device.handle(Tick(at_s=second, memory_bytes=1))  # as the process does
             messages += run_idle(device, second, second + 1)
         return sum(isinstance(message, Ping) for message in messages)
 
