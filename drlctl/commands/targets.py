@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import os
 from collections.abc import Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, NamedTuple
@@ -101,14 +100,16 @@ def prepare_targets(
 
 
 def _split_site_targets(words: Sequence[str]) -> Targets:
-    """Tell models from the folders of sites, which may not exist."""
+    """Tell models from the folders of sites. An unknown word counts as a folder."""
     from drlctl.runtime.models.added.sources import is_source
-    from drlctl.site.members import has_members
+    from drlctl.runtime.models.registry import list_names
+    from drlctl.site.folder import find_site_dir
+    from drlctl.site.site_config import read_site_scenario
 
-    def is_folder(word: str) -> bool:
-        return has_members(Path(word)) or (os.sep in word and not is_source(word))
-
-    return Targets([word for word in words if not is_folder(word)], list(filter(is_folder, words)))
+    sites = [find_site_dir(), *filter(Path.is_dir, map(Path, words))] if words else []
+    known = {*list_names(), *(name for site in sites for name in read_site_scenario(site).models)}
+    models = [word for word in words if word in known or is_source(word)]
+    return Targets(models, [word for word in words if word not in models])
 
 
 def _warn_without_variants(models: Sequence[str]) -> None:

@@ -51,8 +51,8 @@ log = logging.getLogger(__name__)
 SCENARIO = "local"
 """The scenario that gives deadline, objective and codecs by default."""
 NOTHING_TO_DEGRADE = (
-    "graceful degradation has no effect on %s, because it has no tested smaller variant; build some"
-    " from about 100 typical inputs with --samples FOLDER"
+    "graceful degradation has no effect on %s, which has no usable smaller variant; give about 100"
+    " typical inputs with --samples FOLDER, or if you have, see `drlctl models show`"
 )
 LEARNED_FIELDS = (
     "job",

@@ -74,7 +74,7 @@ def test_commands_agree(name: str) -> None:
 def test_a_model_and_a_scenario_come_in_any_order() -> None:
     expected = (["net.onnx"], ["calm"])
     assert split_targets(["net.onnx", "calm"]) == split_targets(["calm", "net.onnx"]) == expected
-    assert prepare_targets(["net", "sites/shop"], site=True) == (["net"], ["sites/shop"])
+    assert prepare_targets(["shop", "net.onnx"], site=True) == (["net"], ["shop"])
 
 
 def test_a_time_needs_its_unit() -> None:

@@ -16,7 +16,7 @@ from typing import NamedTuple
 
 from msgspec.structs import replace
 
-from drlctl.runtime.artifacts.losses import Allowance, estimate_agreement
+from drlctl.runtime.artifacts.losses import MIN_EXAMPLES, Allowance, estimate_agreement
 from drlctl.runtime.artifacts.manifest import Manifest
 from drlctl.runtime.core.device.failover import decide_device_only
 from drlctl.runtime.core.device.slo import InputSize, SloCounter
@@ -253,12 +253,15 @@ def _choose_remedy(manifest: Manifest, allowance: Allowance, on_time: Sequence[D
         return "policy"  # its action set lacks them
     if any(DEGRADING.allows(manifest, each) for each in on_time):
         return "degrade"
+    return "samples" if _lacks_samples(manifest) else "hardware"
 
-    has_tested_variant = any(
-        DEGRADING.allows(manifest, each) for each in _rank_on_device(manifest)[1:]
-    )
-    has_own_samples = manifest.evidence is None  # a built-in model
-    return "hardware" if has_tested_variant or has_own_samples else "samples"
+
+def _lacks_samples(manifest: Manifest) -> bool:
+    """Whether a user's model has no samples, or too few to test a variant."""
+    if manifest.evidence is None:  # a built-in model
+        return False
+    counts = [evidence.num_examples for evidence in manifest.evidence.values()]
+    return not manifest.dataset or max(counts, default=MIN_EXAMPLES) < MIN_EXAMPLES
 
 
 # ---------------------------------------------------------------- the servers

@@ -510,7 +510,9 @@ def test_the_privacy_of_a_variant_is_measured_once_when_it_is_first_allowed(
     publish(again, settings=["workload.max_similarity=0.5", "lossy.under_pressure=[]"], tell=print)
     carry_out(again)
     assert attacked == ["fp32", "int8"]
-    assert read_policy(again).cost_model.similarity
+    releases = ReleaseFolder(again)
+    (model,) = releases.read(releases.find_present()).release.models
+    assert set(releases.manifest(model).variants["fp32"].reconstruction_ssim) == {0.1}
 
 
 def test_a_site_config_has_no_key_that_older_nodes_refuse() -> None:

@@ -86,7 +86,7 @@ def test_a_device_judges_by_its_last_request() -> None:
 
 
 DEGRADE = RequestLimits(0.5, allowance=Allowance(degrades=True))
-WITHOUT_VARIANTS = replace(OWN, variants={"fp32": FULL}, evidence={})
+WITHOUT_VARIANTS = replace(OWN, variants={"fp32": FULL}, evidence={}, dataset="")
 INPUT = InputSize(50_000 - 2 * HEADER_BYTES, is_file=False, scale=1.0, wants_objects=True)
 
 
@@ -136,6 +136,7 @@ def test_the_text_has_times_bandwidth_outage_and_remedy() -> None:
         (judge(DEGRADE, decisions=(EXACT,)), "late", "", "policy"),
         (judge(DEGRADE, 6.2), "late", "int8", "hardware"),
         (judge(DEGRADE, manifest=WITHOUT_VARIANTS), "late", "", "samples"),
+        (judge(DEGRADE, manifest=replace(WITHOUT_VARIANTS, dataset="own")), "late", "", "hardware"),
     ],
 )
 def test_an_outage(verdict: SloVerdict, outage: str, losses: str, remedy: str) -> None:

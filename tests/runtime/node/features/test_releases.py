@@ -42,7 +42,7 @@ from drlctl.runtime.node.features.releases import HANDOVER_S, LINGER_S, Releases
 from drlctl.runtime.transport.codecs.payload import pack
 from tests.support.core.devices import ON_DEVICE, ON_EDGE, FixedPolicy, tell_as_controller
 from tests.support.core.exact_site import ExactSite
-from tests.support.core.idle import run_idle
+from tests.support.core.idle import NODES, run_idle
 from tests.support.core.machines import (
     CONTROLLER,
     LOGITS,
@@ -346,8 +346,8 @@ def test_an_idle_device_asks_its_servers_for_their_speeds_after_a_release() -> N
     def count_pings(seconds: range) -> int:
         messages = []
         for second in seconds:
-            device.handle(Tick(at_s=second, memory_bytes=1))  # as the process does
-            messages += run_idle(device, second, second + 1)
+            messages += sent(device.handle(Tick(at_s=second, memory_bytes=1)), "up")
+            device.handle(received(Pong(sequence=0, nodes=NODES), at_s=second, source="up"))
         return sum(isinstance(message, Ping) for message in messages)
 
     assert count_pings(range(126, 150)) > 5
