@@ -23,6 +23,7 @@ from drlctl.envs.workload import BackgroundConfig, WorkloadConfig, compute_mean_
 from drlctl.runtime.artifacts.losses import CONFIDENT_EXITS, Allowance
 from drlctl.runtime.config.parsing import (
     Config,
+    DerivedNames,
     FilePath,
     decode_config,
     load_toml,
@@ -56,7 +57,6 @@ SMALLER_KEYS = (
     "objective.energy_per_joule",
 )
 """The keys that it divides by its factor."""
-STRETCHED_KEYS = (*LONGER_KEYS, *SMALLER_KEYS)
 
 
 class Techniques(NamedTuple):
@@ -203,8 +203,6 @@ class Scenario(Config, kw_only=True):
 
     A built-in scenario's times hold for it, and are stretched for a slower model.
     """
-    fixed_keys: tuple[str, ...] = ()
-    """Keys that are not stretched. Default: those that your file sets. Options add theirs."""
     profile: FilePath = ""
     """Profile of the machines that the scenario is for, as `drlctl profile --site` writes it.
 
@@ -255,15 +253,13 @@ class Scenario(Config, kw_only=True):
     """Live comparison of policies."""
     site: SiteConfig = SiteConfig()
     """Discovery and traces."""
+    fixed_keys: DerivedNames = ()
+    """The keys that `stretch` leaves alone, because the user's file or options have set them."""
 
     def __post_init__(self) -> None:
         super().__post_init__()
         if len(set(self.codecs)) != len(self.codecs):
             raise ValueError(f"codecs must have no name twice, got {list(self.codecs)}")
-
-        for key in self.fixed_keys:
-            if key not in STRETCHED_KEYS:
-                raise ValueError(describe_unknown_name("key in fixed_keys", key, STRETCHED_KEYS))
 
         for name in self.codecs:
             find_codec(name)
@@ -413,8 +409,8 @@ class Scenario(Config, kw_only=True):
 
         Returns:
             A scenario whose periods and deadlines are longer by this factor. Its rates, and its
-            costs per second and per joule, are smaller by it. Links and the
-            `fixed_keys` stay as they are.
+            costs per second and per joule, are smaller by it. Links stay as they are,
+            and so do the values that your own file or `settings` have set.
         """
         if factor == 1:
             return self
@@ -548,9 +544,7 @@ def load_scenario(
         decode_scenario(extend_tables(own_tables, str(path)), str(path)), path.parent
     )
     check_files(scenario, allowed, path)
-    if "fixed_keys" not in own_tables:
-        scenario = _fix_keys(scenario, own_tables)
-    return override_settings(scenario, settings)
+    return override_settings(_fix_keys(scenario, own_tables), settings)
 
 
 def override_settings(scenario: Scenario, settings: Sequence[str] | None) -> Scenario:
@@ -563,7 +557,7 @@ def override_settings(scenario: Scenario, settings: Sequence[str] | None) -> Sce
     """
     if not settings:
         return scenario
-    tables = msgspec.to_builtins(scenario)
+    tables = encode_scenario(scenario)
     for key in ("devices", "edges"):
         if tables["topology"][key]:  # their number follows from them
             del tables["topology"][f"num_{key}"]
@@ -572,6 +566,7 @@ def override_settings(scenario: Scenario, settings: Sequence[str] | None) -> Sce
     for change in changes:
         tables = merge_tables(tables, change)
     changed = decode_scenario(tables, f"scenario {scenario.name} with the given options")
+    changed = replace(changed, fixed_keys=scenario.fixed_keys)
     return locate_files(_fix_keys(changed, *changes), Path.cwd())
 
 
@@ -579,7 +574,7 @@ def _fix_keys(scenario: Scenario, *given: dict[str, Any]) -> Scenario:
     """Protect the values in these tables, which the user has written, from being stretched."""
     keys = [
         key
-        for key in STRETCHED_KEYS
+        for key in (*LONGER_KEYS, *SMALLER_KEYS)
         if key in scenario.fixed_keys or any(_has_key(tables, key) for tables in given)
     ]
     return replace(scenario, fixed_keys=tuple(keys))
@@ -598,9 +593,18 @@ def read_scenario(path: Path) -> Scenario:
     return locate_files(decode_scenario(_load_tables(path), str(path)), path.parent)
 
 
+def encode_scenario(scenario: Scenario) -> dict[str, Any]:
+    """The tables of a scenario's file."""
+    tables: dict[str, Any] = msgspec.to_builtins(scenario)
+    del tables["fixed_keys"]
+    return tables
+
+
 def decode_scenario(tables: dict[str, Any], origin: str) -> Scenario:
     """The scenario in the tables of a file. Raises InvalidConfig."""
     refuse_renamed_keys(tables, origin)
+    if "fixed_keys" in tables:
+        raise InvalidConfig(f"{origin}: fixed_keys is not a setting; remove it")
     return decode_config(tables, Scenario, origin)
 
 

@@ -93,10 +93,12 @@ class TrainingFolder:
         """Raise InvalidInput if the folder's run began with other arguments."""
         before = read_json(self.path / RUN_NAME, dict[str, Any], "the arguments of a training")
         tables = translate_renamed_keys(before.get("scenario", {}))
+        tables.pop("fixed_keys", None)  # they no longer matter, because the scenario is stretched
         # Decode the scenario, so that absent keys compare as their defaults.
         before["scenario"] = decode_scenario(tables, str(self.path / RUN_NAME))
 
-        given = msgspec.json.decode(msgspec.json.encode(request)) | {"scenario": request.scenario}
+        given = msgspec.json.decode(msgspec.json.encode(request))
+        given["scenario"] = msgspec.structs.replace(request.scenario, fixed_keys=())
         changed = [name for name, value in given.items() if before.get(name) != value]
         if changed:
             raise InvalidInput(

@@ -158,7 +158,8 @@ def _find_unit(key: str) -> str:
 
 def _written(kind: inspect.StructType) -> list[inspect.Field]:
     """The fields that users write. drlctl fills in the others."""
-    return [field for field in kind.fields if (kind.cls, field.name) != (FitJob, "facts")]
+    derived = ((FitJob, "facts"), (Scenario, "fixed_keys"))
+    return [field for field in kind.fields if (kind.cls, field.name) not in derived]
 
 
 def _section(found: Table) -> list[str]:

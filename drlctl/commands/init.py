@@ -164,7 +164,7 @@ def command(
         from drlctl.site.machine import choose_machine_name
 
         own_name = choose_machine_name(name)
-        change = prepare_change(folder, founding.read_change(models or (), settings), samples)
+        change = prepare_change(folder, founding.read_change(models, settings), samples)
         _write_site(folder, change, bundle, listen=listen, http=http, hosts=address)
 
         options = _make_node_options(node_listen, node_http, provider, servers, allowed)

@@ -131,8 +131,6 @@ def command(
     """
     import_for_good("drlctl.operate.joined_node")
     from drlctl.operate import services
-    from drlctl.operate.joined_node import run_machine
-    from drlctl.operate.systemd_units import install
     from drlctl.runtime.host.logs import configure
     from drlctl.runtime.storage.files import get_machine_dir
     from drlctl.site.first_boot import FirstBoot
@@ -164,21 +162,33 @@ def command(
 
     if image:
         _prepare_image(folder, arguments)
-    else:
-        machine = _enrol(folder, arguments, needs_node=service or given != NodeOptions())
-        if machine.is_person:
-            return
-        if not service:  # the usual case: run the node here, until it is stopped
-            beside = contextlib.nullcontext() if exit_with_parent else _attend(folder, machine)
-            raise typer.Exit(
-                run_machine(folder, machine, beside, exit_with_parent=exit_with_parent)
-            )
+        if service:
+            _install_service(folder, starts=False)
+        return
 
+    machine = _enrol(folder, arguments, needs_node=service or given != NodeOptions())
     if service:
-        install([services.make_node_unit(folder)], starts=not image)
-        note("installed drlctl-node.service, which starts at each boot; `drlctl down` stops it")
-    if not image:
+        _install_service(folder, starts=True)
         _print_verdict(folder, machine)
+    elif not machine.is_person:
+        raise typer.Exit(_run_node(folder, machine, exit_with_parent=exit_with_parent))
+
+
+def _install_service(folder: Path, *, starts: bool) -> None:
+    from drlctl.operate.services import make_node_unit
+    from drlctl.operate.systemd_units import install
+
+    install([make_node_unit(folder)], starts=starts)
+    note("installed drlctl-node.service, which starts at each boot; `drlctl down` stops it")
+
+
+def _run_node(folder: Path, machine: Machine, *, exit_with_parent: bool) -> int:
+    """Run the node in this process until it is stopped, and return the exit code."""
+    from drlctl.operate.joined_node import run_machine
+
+    # `drlctl up` and `init` look after the nodes that they start.
+    beside = contextlib.nullcontext() if exit_with_parent else _attend(folder, machine)
+    return run_machine(folder, machine, beside, exit_with_parent=exit_with_parent)
 
 
 @contextlib.contextmanager

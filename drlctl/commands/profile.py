@@ -193,7 +193,7 @@ def _profile_site(
         print_json({"profile": profile, "folder": str(folder)})
         return
     _print_variants(profile, wide=wide)
-    print_text("`drlctl evaluate --site` tells how far the simulator is off")
+    print_text("To check the simulator against the site, run `drlctl evaluate --site`")
 
 
 def _print_variants(profile: Profile, *, wide: bool) -> None:

@@ -125,14 +125,9 @@ def command(
         *(settings or ()),
         *list_goal_settings(slo, on_time, traffic, energy, degrade=degrade),
     ]
-    change = read_change(models or (), settings)
-    has_change = models or bundle or policy or remove or settings or samples
-    if move and (has_change or describe):
-        raise typer.BadParameter("it cannot be combined with other changes", param_hint="--move")
-    if describe and (has_change or as_json):
-        raise typer.BadParameter(
-            "it prints TOML and changes nothing, so give it alone", param_hint="--describe"
-        )
+    change = read_change(models, settings)
+    has_change = any((models, bundle, policy, remove, settings, samples))
+    _check_alone(has_change=has_change, moves=bool(move), describes=describe, as_json=as_json)
     _check_change(change, bundle, policy, removes_with_canary=bool(remove) and canary)
 
     site = site or find_site_dir()
@@ -147,8 +142,8 @@ def command(
         return
 
     folders = [_find_model_folder(name) for name in prepare_change(site, change, samples).models]
-    has_only_new_samples = bool(samples) and _check_resampled(site, folders[0], change)
-    needs_canary = canary and bool(bundle or policy or not has_only_new_samples)
+    is_resampled = bool(samples) and _check_resampled(site, folders[0], change)
+    needs_canary = canary and any((bundle, policy, not is_resampled))
     policies = [ModelPolicy(load_bundle(bundle))] if bundle is not None else []
     policy_specs = _make_policy_specs(policy, site, folders)
     release, order = publish(
@@ -164,6 +159,16 @@ def command(
     )
     note(f"release {release.number}: {release.label}")
     follow_order(site, order, wait=wait, as_json=as_json)
+
+
+def _check_alone(*, has_change: bool, moves: bool, describes: bool, as_json: bool) -> None:
+    """Raise a usage error if --move or --describe comes with options that it would ignore."""
+    if moves and (has_change or describes):
+        raise typer.BadParameter("it cannot be combined with other changes", param_hint="--move")
+    if describes and (has_change or as_json):
+        raise typer.BadParameter(
+            "it prints TOML and changes nothing, so give it alone", param_hint="--describe"
+        )
 
 
 def _check_change(

@@ -84,11 +84,12 @@ class Change(NamedTuple):
     """Whether the models have just been given --samples."""
 
 
-def read_change(arguments: Sequence[str], settings: Sequence[str]) -> Change:
+def read_change(arguments: Sequence[str] | None, settings: Sequence[str]) -> Change:
     """Split the arguments into a scenario and models.
 
     An ambiguous name means the model. Raises InvalidConfig and NotAllowed.
     """
+    arguments = arguments or ()
     for name in arguments:
         models = [other for other in arguments if other != name]
         if name.endswith(".toml"):

@@ -34,7 +34,6 @@ COPY_NAME = "description.toml"
 """The file with the configuration on a trainer's host, which has no releases."""
 BASE: Tables = {"extends": "local"}
 LABORATORY_KEYS = (
-    "fixed_keys",
     "workload.*rate_per_s",
     "workload.calm_s",
     "workload.burst_s",
@@ -161,10 +160,7 @@ def drop_unreadable_keys(before: str, after: str) -> str:
 
 
 def format_site_config(scenario: Scenario) -> str:
-    """The shortest text for which `parse_site_config` and `load_scenario` give this scenario.
-
-    It has no `fixed_keys`, because a site stretches nothing, and older nodes do not know that key.
-    """
+    """The shortest text for which `parse_site_config` and `load_scenario` give this scenario."""
     return tomli_w.dumps(_shorten(replace(scenario, fixed_keys=())))
 
 

@@ -37,7 +37,7 @@ from typing import Any
 import msgspec
 import tomli_w
 
-from drlctl.envs.scenario import Scenario, read_scenario
+from drlctl.envs.scenario import Scenario, encode_scenario, read_scenario
 from drlctl.runtime.errors import InvalidInput
 from drlctl.runtime.host.software import find_version
 from drlctl.runtime.models.registry import is_unlabelled
@@ -125,7 +125,7 @@ class RunFolder:
     def save_scenario(self, scenario: Scenario) -> None:
         """Write scenario.toml. Raises OSError."""
         write_atomically(
-            self.scenario, tomli_w.dumps(_drop_none(msgspec.to_builtins(scenario))).encode()
+            self.scenario, tomli_w.dumps(_drop_none(encode_scenario(scenario))).encode()
         )
 
 

@@ -39,6 +39,8 @@ FilePath = Annotated[str, msgspec.Meta(extra={"file": "path"})]
 """Type of a field with the path of a file or folder."""
 NameOrPath = Annotated[str, msgspec.Meta(extra={"file": "name or path"})]
 """Type of a field with a path, or with a name that a node resolves."""
+DerivedNames = Annotated[tuple[str, ...], msgspec.Meta(extra={"derived": True})]
+"""Type of a field that drlctl fills itself, and that is no key of a file."""
 UNITS: dict[str, dict[str, Fraction | int]] = {
     "s": {"ms": Fraction(1, 1000), "s": 1, "min": 60, "h": 3600, "d": 86_400},
     "bytes": {
@@ -375,6 +377,7 @@ def _map_fields(kind: Any) -> dict[str, Any]:
         field.encode_name: field.type
         for struct in _list_structs(kind)
         for field in msgspec.structs.fields(struct)
+        if field.type != DerivedNames
     }
 
 

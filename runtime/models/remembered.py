@@ -118,12 +118,14 @@ def hash_samples(samples: str) -> str:
     return hash_data(Path(samples)) if os.path.exists(samples) else ""
 
 
-def has_samples(name: str, samples: str) -> bool:
-    """Whether a model was added with exactly these samples."""
+def needs_samples(name: str, samples: str) -> bool:
+    """Whether samples are given, and the model was not added with exactly these."""
+    if not samples:
+        return False
     addition = read_addition(name)
     if addition is None or not addition.samples_sha256:
-        return False
-    return addition.samples_sha256 == hash_samples(samples)
+        return True
+    return addition.samples_sha256 != hash_samples(samples)
 
 
 def find_source(name: str) -> str:

@@ -16,6 +16,7 @@ from PIL import Image
 
 from drlctl.agents.learned.bundle import save_bundle
 from drlctl.agents.learned.policy import BundlePolicy
+from drlctl.envs.scenario import encode_scenario
 from drlctl.runtime.inference.engine import Engine
 from drlctl.runtime.messages import WIRE_VERSION, Work
 from drlctl.runtime.models.added.spec import add_spec
@@ -142,7 +143,7 @@ def keep_bundle(folder: Path) -> None:
 def keep_settings(folder: Path) -> None:
     """A site's configuration with each of the owner's limits."""
     stored = apply_settings("", SETTINGS)
-    tables = msgspec.json.decode(msgspec.json.encode(parse_site_config(stored)))
+    tables = msgspec.json.decode(msgspec.json.encode(encode_scenario(parse_site_config(stored))))
     complete = tomli_w.dumps(drop_nulls(tables))
     limits = msgspec.json.encode(read_limits(stored)).decode()
     write_json(folder / "settings.json", KeptSettings(stored, complete, limits))

@@ -45,10 +45,10 @@ from drlctl.runtime.models.remembered import (
     choose_name,
     choose_origin,
     find_source,
-    has_samples,
     hash_samples,
     make_portable,
     merge_options,
+    needs_samples,
     recall_options,
     select_given,
 )
@@ -220,7 +220,7 @@ def resolve_model(target: str, samples: str = "") -> str:
     of unknown origin, and like `add_model`.
     """
     if not is_source(target):
-        if samples and not has_samples(target, samples):
+        if needs_samples(target, samples):
             _prepare(_find_source_for_samples(target), ModelOptions(name=target, samples=samples))
         return target
 
@@ -228,11 +228,10 @@ def resolve_model(target: str, samples: str = "") -> str:
     folder = find_folder(name)
     source = read_source(name)
     is_current = folder and source and source.fingerprint == fingerprint_source(target)
-    if not is_current or (samples and not has_samples(name, samples)):
+    if not is_current or needs_samples(name, samples):
         if folder and (source is None or read_addition(name) is None):
-            if (
-                target == name and not samples
-            ):  # such as resnet.onnx, which is also that model's name
+            # A file such as resnet.onnx has the same name as its model.
+            if target == name and not samples:
                 return name
             raise InvalidConfig(
                 f"preparing {target} would replace your model {name!r}, which may come from another"

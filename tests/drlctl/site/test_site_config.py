@@ -515,7 +515,7 @@ def test_the_privacy_of_a_variant_is_measured_once_when_it_is_first_allowed(
     assert set(releases.manifest(model).variants["fp32"].reconstruction_ssim) == {0.1}
 
 
-def test_a_site_config_has_no_key_that_older_nodes_refuse() -> None:
+def test_a_site_config_has_only_settings() -> None:
     scenario = load_scenario("local", settings=["workload.deadline_s=500ms"])
     assert "fixed_keys" not in change_site_config("", scenario, [])
 
