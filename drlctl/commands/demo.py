@@ -62,8 +62,8 @@ def command(
     PPO learns from random weights, and is compared with the baselines in the simulator. Then it
     runs on live nodes beside the best baseline, through calm, a load spike, a shrinking link and an
     outage. The default scenario is an illustration with 8x8 digits. For your own network and
-    images, run `drlctl demo net.onnx --samples IMAGES`. The exit code is 1 if
-    a live episode failed.
+    images, run `drlctl demo net.onnx --samples IMAGES`. The exit code is 1 if a live episode
+    failed.
     """
     from drlctl.envs.scenario import load_scenario
     from drlctl.experiments.output.report import Report, Section, Text

@@ -59,8 +59,7 @@ class Starts:
                 "key",
                 name,
                 f"runs on two machines with one key; run `drlctl token revoke --member {name}`,"
-                " and give each a"
-                " new token",
+                " and give each a new token",
             )
         number = sum(at_s - each_s < RESTARTS_S for each_s in self._restarted_at_s)
         if number >= MAX_RESTARTS:

@@ -309,8 +309,7 @@ def _join_unless_member(folder: Path, token: Token, name: str, host: str) -> Mac
         raise InvalidConfig(
             f"{folder} has joined as {known.membership.tier}, and the token is for a new"
             f" {token.tier}: run `drlctl token revoke --member {known.membership.name}` on the"
-            " controller's host"
-            " first, or give another --folder"
+            " controller's host first, or give another --folder"
         )
     return known
 

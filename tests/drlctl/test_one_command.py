@@ -20,6 +20,7 @@ from drlctl.operate.founding import plan_release, prepare_site, read_change
 from drlctl.runtime.artifacts.manifest import load_manifest
 from drlctl.runtime.errors import InvalidConfig
 from drlctl.runtime.host.progress import ignore_progress
+from drlctl.runtime.inference.engine import have_same_outputs
 from drlctl.runtime.models.build import ensure_model
 from drlctl.site.releases import ReleaseFolder
 from drlctl.workflows.modelling.building import resolve_model
@@ -123,6 +124,14 @@ def test_samples_never_bring_in_a_changed_network(run_here: RunHere, tmp_path: P
     resolve_model("net.onnx")
     assert "serves another network" in run_here(*command, cwd=tmp_path).stderr
     assert releases.numbers() == [1]
+
+
+def test_networks_without_a_hash_are_told_apart_by_their_outputs(tmp_path: Path) -> None:
+    plain = ensure_model(resolve_model("net.onnx"))
+    sampled = ensure_model(resolve_model("net.onnx", "images"))
+    write(tmp_path, NETWORK, order=EYE[::-1])
+    other = ensure_model(resolve_model("net.onnx"))
+    assert (have_same_outputs(plain, sampled), have_same_outputs(plain, other)) == (True, False)
 
 
 def test_init_releases_new_samples_once() -> None:
