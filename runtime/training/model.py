@@ -162,7 +162,7 @@ def _seed_untrained_model(spec: ModelSpec, job: FitJob) -> ModelSpec:
         return spec
     if job.freezes_layers:
         raise InvalidModel(
-            f"{spec.name} has random weights, and frozen layers need trained ones: give another model"
+            f"{spec.name} has random weights, and frozen layers need trained ones; choose another"
         )
     return replace(spec, fit=replace(spec.fit, seed=job.seed))
 
