@@ -438,7 +438,7 @@ def measure(model: Model, work: Path, inputs: Path) -> list[Cell]:
         target,
         "--name",
         model.name,
-        "--unlabelled",
+        "--samples",
         data,
         "--variants",
         "fp32",

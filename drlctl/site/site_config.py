@@ -18,6 +18,7 @@ from typing import Any
 
 import msgspec
 import tomli_w
+from msgspec.structs import replace
 
 from drlctl.envs.lossy import translate_renamed_keys
 from drlctl.envs.scenario import Scenario, decode_scenario, extend_tables, merge_tables
@@ -160,7 +161,7 @@ def drop_unreadable_keys(before: str, after: str) -> str:
 
 def format_site_config(scenario: Scenario) -> str:
     """The shortest text for which `parse_site_config` and `load_scenario` give this scenario."""
-    return tomli_w.dumps(_shorten(scenario))
+    return tomli_w.dumps(_shorten(replace(scenario, fixed_keys=())))
 
 
 def rename_old_keys(text: str) -> str:

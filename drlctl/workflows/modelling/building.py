@@ -15,7 +15,7 @@ import numpy as np
 from msgspec.structs import replace
 
 from drlctl.console.output import ProgressLine, note
-from drlctl.runtime.artifacts.examples import load_examples, load_exit_results
+from drlctl.runtime.artifacts.examples import load_exit_results
 from drlctl.runtime.artifacts.losses import Evidence
 from drlctl.runtime.artifacts.manifest import MANIFEST_NAME, Manifest, load_manifest
 from drlctl.runtime.artifacts.tensor_types import TensorType
@@ -23,9 +23,8 @@ from drlctl.runtime.config.factories import import_from_here
 from drlctl.runtime.errors import InvalidConfig, InvalidModel
 from drlctl.runtime.host.extras import needs_extra
 from drlctl.runtime.host.progress import Progress
-from drlctl.runtime.inference.deviation import TOLERANCE, Tensors, measure_deviation
 from drlctl.runtime.inference.early_exit import take_exits
-from drlctl.runtime.inference.engine import Engine
+from drlctl.runtime.inference.engine import have_same_outputs
 from drlctl.runtime.models.added.description import Setting, describe, describe_assumptions
 from drlctl.runtime.models.added.sources import fingerprint_source, is_source, name_target
 from drlctl.runtime.models.build import build_own, build_spec, ensure_model
@@ -45,8 +44,11 @@ from drlctl.runtime.models.registry import (
 from drlctl.runtime.models.remembered import (
     choose_name,
     choose_origin,
+    find_source,
+    hash_samples,
     make_portable,
     merge_options,
+    needs_samples,
     recall_options,
     select_given,
 )
@@ -174,7 +176,11 @@ def add_model(
         )
     spec = replace(add_spec(target, options, named), other_models=others)
     source = ModelSource(fingerprint_source(target)) if is_source(target) else None
-    addition = Addition(choose_origin(target, spec.name), make_portable(options, spec))
+    addition = Addition(
+        choose_origin(target, spec.name),
+        make_portable(options, spec),
+        hash_samples(options.samples),
+    )
     return report(build_own(spec, progress, source, addition))
 
 
@@ -202,10 +208,11 @@ def _complete_options(target: str, named: ModelOptions, reset: Sequence[str]) ->
     return replace(merge_options(kept, named), name=name)
 
 
-def resolve_model(target: str) -> str:
+def resolve_model(target: str, samples: str = "") -> str:
     """The name of the model that a user means.
 
-    An ONNX file or hub model is prepared at its first use, and again if the file changes.
+    An ONNX file or hub model is prepared at its first use, and again if the file changes. With
+    `samples`, it is also prepared again unless it already has these samples.
 
     A model that `drlctl models add` has made from the same file is used with its options. Assumed
     settings are printed every time.
@@ -213,31 +220,65 @@ def resolve_model(target: str) -> str:
     of unknown origin, and like `add_model`.
     """
     if not is_source(target):
+        if needs_samples(target, samples):
+            _prepare(_find_source_for_samples(target), ModelOptions(name=target, samples=samples))
         return target
+
     name = choose_name(target)
     folder = find_folder(name)
     source = read_source(name)
-    if not (folder and source and source.fingerprint == fingerprint_source(target)):
+    is_current = folder and source and source.fingerprint == fingerprint_source(target)
+    if not is_current or needs_samples(name, samples):
         if folder and (source is None or read_addition(name) is None):
-            if target == name:  # such as resnet.onnx, which is also that model's name
+            # A file such as resnet.onnx has the same name as its model.
+            if target == name and not samples:
                 return name
             raise InvalidConfig(
                 f"preparing {target} would replace your model {name!r}, which may come from another"
                 f" file or have been changed since; give {name} to use that model, or run `drlctl"
                 f" models add {target}`, perhaps with another --name"
             )
-        note(f"preparing {target} as the model {name}; later commands reuse it")
-        with ProgressLine() as progress:
-            add_model(target, ModelOptions(), progress)
+        _prepare(target, ModelOptions(name=name, samples=samples))
 
     manifest = load_manifest(ensure_model(name))
     note(*manifest.warnings, *describe_assumptions(manifest))
     return name
 
 
-def resolve_models(targets: Iterable[str]) -> list[str]:
-    """`resolve_model` for each. It also raises InvalidConfig if two would get the same name."""
-    names = list(map(resolve_model, dict.fromkeys(targets)))
+def _prepare(source: str, options: ModelOptions) -> None:
+    note(f"preparing {source} as the model {options.name}; later commands reuse it")
+    with ProgressLine() as progress:
+        add_model(source, options, progress)
+
+
+def _find_source_for_samples(name: str) -> str:
+    """The file or hub model from which a model can be prepared again. Raises InvalidConfig."""
+    if name in ZOO:
+        raise InvalidConfig(f"{name} comes with its own data and variants; leave out --samples")
+
+    source = find_source(name)
+    if not source:
+        raise InvalidConfig(
+            f"--samples needs the file that {name} was added from, but it is unknown, missing or"
+            " has changed; give the ONNX file instead of the name, or use `drlctl models add`"
+        )
+    return source
+
+
+def resolve_models(targets: Iterable[str], samples: str = "") -> list[str]:
+    """`resolve_model` for each.
+
+    It also raises InvalidConfig if two would get the same name, and for samples without exactly one
+    model.
+    """
+    targets = list(dict.fromkeys(targets))
+    if samples and len(targets) != 1:
+        raise InvalidConfig(
+            f"--samples needs exactly one model, got {', '.join(targets) or 'none'}; name the model"
+            " that the samples are for"
+        )
+
+    names = [resolve_model(target, samples) for target in targets]
     if len(set(names)) < len(names):
         raise InvalidConfig(
             f"each model needs a name of its own, got {names}; give one with `drlctl models add"
@@ -259,11 +300,7 @@ def compress_model(
     import_from_here()
     earlier = ensure_model(name, progress=progress)
     folder = build_spec(spec, progress=progress, earlier=earlier)
-    inputs = load_examples(earlier, "test").inputs(0)
-    full_variant = load_manifest(earlier).full_variant
-    new_outputs = _run_whole(folder, full_variant, inputs)
-    old_outputs = _run_whole(earlier, full_variant, inputs)
-    if measure_deviation(new_outputs, old_outputs).relative > TOLERANCE:
+    if not have_same_outputs(earlier, folder):
         shutil.rmtree(folder)
         raise InvalidModel(
             f"the network of {name!r} gives other outputs than when it was built; add or build it"
@@ -276,11 +313,6 @@ def compress_model(
 
     register(spec, folder=folder)
     return report(earlier, measure_memory=True), after
-
-
-def _run_whole(directory: Path, variant: str, inputs: Tensors) -> Tensors:
-    engine = Engine(directory)
-    return engine.run(variant, *engine.manifest.whole_segment, inputs)
 
 
 def report(directory: Path, *, measure_memory: bool = False) -> Built:

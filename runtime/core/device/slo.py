@@ -12,6 +12,7 @@ from __future__ import annotations
 
 import math
 from collections import Counter
+from typing import NamedTuple
 
 from drlctl.runtime.core import accounts
 from drlctl.runtime.core.clients import KnownClient
@@ -34,12 +35,23 @@ NEITHER_ON_TIME = BaselinesOnTime(device_only=False, server_only=False)
 """A request that drlctl refuses on arrival counts as a miss for the baselines too."""
 
 
+class InputSize(NamedTuple):
+    """The properties of a request on which its times and bytes depend."""
+
+    num_bytes: int
+    is_file: bool
+    scale: float
+    wants_objects: bool
+
+
 class SloCounter:
     """Counts the requests of applications, but neither bad inputs nor experiments on a site."""
 
     def __init__(self, node: NodeMachine, ledger: Ledger) -> None:
         self.fastest_s: dict[str, float] = {}
         """Model version -> the lowest latency of a response that was on time."""
+        self.last_inputs: dict[str, InputSize] = {}
+        """Model -> the size of its last request."""
         self._node = node
         self._ledger = ledger
         self._baselines = BaselineEstimator(node)
@@ -63,6 +75,9 @@ class SloCounter:
         # Only a site has a dashboard, so simulators need not spend time on the baselines.
         baselines = self._baselines.judge(request) if self._node.is_on_site else NEITHER_ON_TIME
         self._uncounted[request] = self._node.limits.deadline_s, baselines
+        self.last_inputs[request.submit.model] = InputSize(
+            request.input_bytes, request.is_file, request.scale, bool(request.wants_objects)
+        )
 
     def count_overdue(self, at_s: float) -> None:
         """Count the unfinished requests whose deadline has passed."""
