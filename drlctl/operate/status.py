@@ -229,13 +229,15 @@ def build_status(processes: Mapping[str, ProcessReport]) -> SystemStatus:
 
     own = [problem for name, report in named.items() for problem in _judge_process(name, report)]
 
-    # A node's own word is newer than the controller's.
+    # A node's own word is newer than the controller's, also if it has connected in the meantime.
     known = {(problem.kind, problem.machine) for problem in own}
+    answered = {name for name, report in named.items() if isinstance(report, StatusReport)}
     told = [
         problem
         for report in controllers
         for problem in report.problems
         if (problem.kind, problem.machine) not in known
+        and not (problem.is_unreached_peer and problem.machine in answered)
     ]
     problems = tuple(
         problem.text for group in group_problems([*own, *told]).values() for problem in group

@@ -59,6 +59,11 @@ class Problem(msgspec.Struct, frozen=True):
             return self.text.partition(" on ")[0]
         return self.kind
 
+    @property
+    def is_unreached_peer(self) -> bool:
+        """Whether the machine has reported that it cannot connect to a peer."""
+        return self.text.startswith(f"{self.machine} {UNREACHED.partition('{')[0]}")
+
 
 class Condition(msgspec.Struct, frozen=True, array_like=True):
     """What only a node itself knows about its health."""

@@ -7,9 +7,11 @@ import io
 import pytest
 from msgspec.structs import replace
 
+from drlctl.monitoring.health import blame
 from drlctl.operate.status import Questions, Silent, SystemStatus, build_status, subtract_status
 from drlctl.operate.status_screen import print_status
 from drlctl.runtime.messages import ControllerReport, Decision, StatusReport
+from drlctl.runtime.messages.health import UNREACHED
 from drlctl.runtime.messages.route_map import RouteReport
 from drlctl.runtime.transport.sockets import Context
 from tests.support.core.machines import LOGITS, computed, decision, make_device, make_node, submit
@@ -70,6 +72,23 @@ def test_it_says_first_what_is_down() -> None:
         "edge cannot connect to the cloud",
     ]
     assert screen(status).startswith("cloud is DOWN")
+
+
+def test_a_node_that_has_connected_overrules_the_controllers_older_report() -> None:
+    """The controller's word stays for other nodes, and for what only the controller can see."""
+    problems = (
+        blame("link", "device", UNREACHED.format("edge")),
+        blame("link", "far", UNREACHED.format("edge")),
+        blame("link", "edge", "is unreachable from devices"),
+    )
+    status = build_status(
+        {
+            "device": device_after(),
+            "edge": make_node().status(0, 0.7),
+            "controller": replace(CONTROLLER, problems=problems),
+        }
+    )
+    assert status.problems == (problems[1].text, problems[2].text)
 
 
 def test_a_device_tells_about_the_upstream_nodes() -> None:
