@@ -524,8 +524,7 @@ def load_scenario(
     """
     text = str(name_or_path)
     if text in list_shipped_scenarios():
-        tables = _load_tables(SCENARIO_DIR / f"{text}.toml")
-        return override_settings(decode_scenario(tables, f"scenario {text}"), settings)
+        return override_settings(decode_scenario(_load_shipped(text), f"scenario {text}"), settings)
 
     path = Path(text)
     if path.suffix != ".toml" and not path.exists():
@@ -534,7 +533,7 @@ def load_scenario(
             " of a .toml file"
         )
 
-    allowed = list_allowed_names(allow)
+    allowed = list_allowed_names([*allow, str(SCENARIO_DIR)])
     scenario = read_scenario(path)
     check_files(scenario, allowed, path)
     return override_settings(scenario, settings)
@@ -576,6 +575,19 @@ def _load_tables(path: Path) -> dict[str, Any]:
     return extend_tables(translate_renamed_keys(load_toml(path)), str(path))
 
 
+def _load_shipped(name: str) -> dict[str, Any]:
+    """The tables of a built-in scenario, with the absolute paths of its traces."""
+
+    def locate(value: Any) -> Any:
+        if isinstance(value, dict):
+            return {key: locate(each) for key, each in value.items()}
+        is_trace = isinstance(value, str) and value.endswith((".csv", ".jsonl"))
+        return str(SCENARIO_DIR.resolve() / value) if is_trace else value
+
+    tables: dict[str, Any] = locate(_load_tables(SCENARIO_DIR / f"{name}.toml"))
+    return tables
+
+
 def extend_tables(tables: dict[str, Any], origin: str) -> dict[str, Any]:
     """Merge a scenario's tables into those of the built-in scenario that it `extends`, if any.
 
@@ -590,7 +602,7 @@ def extend_tables(tables: dict[str, Any], origin: str) -> dict[str, Any]:
             f"{origin}: extends:"
             f" {describe_unknown_name('scenario', str(base), list_shipped_scenarios())}"
         )
-    return merge_tables(_load_tables(SCENARIO_DIR / f"{base}.toml"), tables)
+    return merge_tables(_load_shipped(base), tables)
 
 
 def merge_tables(base: dict[str, Any], changes: dict[str, Any]) -> dict[str, Any]:

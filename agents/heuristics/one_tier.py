@@ -1,10 +1,15 @@
-"""Device-only, edge-only and cloud-only: one tier runs the full fp32 model on the raw input."""
+"""Device-only, edge-only and cloud-only: one tier runs the full fp32 model on the raw input.
+
+They stand for serving without drlctl, so their decisions are pinned and get no failover.
+"""
 
 from __future__ import annotations
 
+from msgspec.structs import replace
+
 from drlctl.agents.heuristics.selection import Static, is_plain, list_accurate_formats, select
 from drlctl.envs.cost.model import CostModel
-from drlctl.runtime.messages import Decision, Tier
+from drlctl.runtime.messages import Decision, Pin, Tier
 
 
 def make_one_tier(cost_model: CostModel, tier: Tier) -> Static:
@@ -25,4 +30,4 @@ def make_one_tier(cost_model: CostModel, tier: Tier) -> Static:
     formats = cost_model.restrict(list_accurate_formats(cost_model, plain))
     sending_s = formats.mean("uplink_bytes") / formats.uplink.rate_bytes_per_s
     fastest = int((formats.mean("device_s") + sending_s).argmin())
-    return Static(name, formats.decisions[fastest])
+    return Static(name, replace(formats.decisions[fastest], pin=Pin()))

@@ -34,7 +34,7 @@ class Static:
     def __init__(self, name: str, decision: Decision) -> None:
         self.name = name
         self.decision = decision
-        self.decisions = (decision,)
+        self.decisions = (decision.to_candidate(),)
 
     def reset(self, seed: int) -> None:
         """Does nothing, because the policy is deterministic."""

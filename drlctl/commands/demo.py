@@ -19,11 +19,6 @@ from drlctl.commands.options import (
 from drlctl.console.completion import complete_scenario
 from drlctl.console.output import note, print_json
 
-NO_PRIVACY_LIMIT = "workload.max_similarity=1"
-"""The limit of the scenario `demo` relies on the shipped profile.
-
-For another model, or a site, measuring it would take minutes.
-"""
 FOR_OTHER_MODELS = ("job.num_recordings=2", "evaluation.num_requests=60")
 """Another model must be profiled first, and a slow one stretches the live episodes."""
 
@@ -50,28 +45,28 @@ def command(
     """Train an agent, deploy it and compare it, in one go.
 
     PPO learns from random weights, and is compared with the baselines in the simulator. Then it
-    runs on live nodes beside the best baseline, through calm, a load spike, a shrinking link and an
-    outage. The default scenario is an illustration with 8x8 digits. For your own network and
-    images, run `drlctl models add net.onnx --unlabelled IMAGES`, and then give `--model net`. Exit
-    code 1 if a live episode failed.
+    runs on live nodes through calm, a load spike, a shrinking link and an outage, as do the best
+    baseline and four ways to serve without drlctl. The default scenario is an illustration with 8x8
+    digits. For your own network and images, run `drlctl models add net.onnx --unlabelled IMAGES`,
+    and then give `--model net`. Exit code 1 if a live episode failed.
     """
     from drlctl.envs.scenario import load_scenario
     from drlctl.experiments.output.report import Report, Section, Text
     from drlctl.experiments.output.terminal import print_report
     from drlctl.experiments.studies.policies.conclusions import write_headline
+    from drlctl.experiments.studies.policies.gains import report_gains
     from drlctl.experiments.studies.policies.verdict import make_verdict_blocks
     from drlctl.runtime.host.extras import require
     from drlctl.runtime.host.platforms import require_posix
 
     chosen = load_scenario(scenario, settings=settings)
-    if scenario == "demo":
-        settings = [NO_PRIVACY_LIMIT, *(settings or ())]
-        if model not in ("", chosen.model):
-            description = (
-                f'description="An illustration: {model} on a slow device, without a privacy limit,'
-                ' beside a job on 8x8 digits."'
-            )
-            chosen = load_scenario(scenario, settings=[description, *FOR_OTHER_MODELS, *settings])
+    if scenario == "demo" and model not in ("", chosen.model):
+        description = (
+            f'description="An illustration: {model} on a slow device, beside a job on 8x8 digits."'
+        )
+        chosen = load_scenario(
+            scenario, settings=[description, *FOR_OTHER_MODELS, *(settings or ())]
+        )
     require_posix()
     require("train", "report")
     from drlctl.workflows.demo import run_demo
@@ -89,7 +84,9 @@ def command(
         print_json(result)
     else:
         blocks = [*make_verdict_blocks(result.summary, result.live), Text(lines)]
-        print_report(Report("", [Section("", blocks)]))
+        print_report(
+            Report("", [Section("", report_gains(result.live)), Section("Policies", blocks)])
+        )
     if quick:
         note("--quick shows that everything works, not how good the policy is")
     raise typer.Exit(1 if result.live.failures else 0)

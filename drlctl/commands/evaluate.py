@@ -141,8 +141,8 @@ def command(
                 " NAME=A,B,C makes A, B and C the training seeds of one policy. Beside a training"
                 " job also with a rule for tau, like 'greedy, tau 5'; the rules 'best fixed tau',"
                 " 'adaptive tau', 'decreasing tau', 'threshold tau' and 'round-time tau' are tuned"
-                " in the simulator [default: eight live ones, with --simulated nearly all; beside"
-                " a job, queue-price with these five]."
+                " in the simulator [default: four ways to serve without drlctl and two baselines,"
+                " with --simulated nearly all; beside a job, queue-price with these five]."
             ),
             autocompletion=complete_policy,
         ),
@@ -180,17 +180,17 @@ def command(
     wide: WideOption = False,
     as_json: JsonOption = False,
 ) -> None:
-    """Compare policies live or in the simulator.
+    """Compare serving with and without drlctl, and its policies, live or in the simulator.
 
     summary.json, episodes.csv, tables/, report.html and plots/ go into the run's folder, and a live
     run adds its records. A model without a profile is measured first. Exit code 1 if an episode
-    failed. A model that stretches the default scenario runs live with three baselines on three
-    short episodes, unless you choose others. With --simulated, all policies run in the same
+    failed. A model that stretches the default scenario runs live on three short episodes, unless
+    you choose others. With --simulated, all policies run in the same
     simulator: the compiled one if it can run them all, else the slower event-driven one.
 
     With --site, the released policy or --bundle meets the heuristics on the site's recorded
     traffic. Unless you give --simulated, it then runs on the site's devices, as do the best
-    heuristic, each tier alone, and each --policy. Applications go on being served.
+    heuristic, the ways to serve without drlctl, and each --policy. Applications go on being served.
     """
     bundles = bundle or []
     names, own = _split_trainings(policy or [])
@@ -332,11 +332,10 @@ def _compare_live(scenario: Scenario, options: _Options) -> NoReturn:
     """
     from drlctl.workflows.comparison.evaluation import evaluate_live, plan_live
 
-    pair, names = plan_live(
+    pair = plan_live(
         scenario,
         options.model,
         options.profile,
-        options.policies,
         seeds=parse_seeds(options.seeds),
         num_requests=options.requests,
     )
@@ -344,7 +343,7 @@ def _compare_live(scenario: Scenario, options: _Options) -> NoReturn:
         folder, summary = evaluate_live(
             *pair,
             bundle=options.first_bundle,
-            names=names,
+            names=options.policies,
             reference=options.reference,
             root=options.out,
             name=options.name,

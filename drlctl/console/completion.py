@@ -29,9 +29,12 @@ def complete_policy(incomplete: str) -> list[str]:
 
     from drlctl.agents.heuristics import HEURISTICS
     from drlctl.agents.tuning.rules import TUNED
+    from drlctl.experiments.studies.policies.gains import RIVALS
 
     installed = (point.name for point in entry_points(group="drlctl.policies"))
-    return _filter_by_prefix(incomplete, [*sorted((*HEURISTICS, *TUNED)), "learned", *installed])
+    return _filter_by_prefix(
+        incomplete, [*sorted({*HEURISTICS, *TUNED, *RIVALS}), "learned", *installed]
+    )
 
 
 def complete_model(incomplete: str) -> list[str]:

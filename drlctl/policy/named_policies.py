@@ -125,8 +125,9 @@ class NamedPolicy:
 
         # Refuse a decision that needs an unreachable tier. It needs the tier after a cut if that
         # cut is before its last stage's end. A device with several routes to servers skips this
-        # check, because `observation.nodes` describes only one of them.
-        if not observation.routes:
+        # check, because `observation.nodes` describes only one of them. So does a pinned decision,
+        # which must fail rather than be replaced.
+        if not observation.routes and decision.pin is None:
             for tier, node, cut in zip(
                 TIERS[1:], observation.nodes[1:], decision.cuts, strict=True
             ):

@@ -45,6 +45,7 @@ from drlctl.runtime.profiling.profile import Profile, save_profile
 from drlctl.runtime.storage.files import write_json
 from drlctl.workflows.comparison.matchup import open_live_matchup
 from drlctl.workflows.comparison.policies import LEARNED
+from drlctl.workflows.comparison.rivals import list_rivals
 from drlctl.workflows.comparison.simulation import SimulatedPart, simulate_part
 from drlctl.workflows.profiles.profiling import ensure_pair
 
@@ -62,14 +63,13 @@ A short training needs most of them for the requests.
 """
 BASELINES = (
     "queue-price-tuned",
+    "greedy",
     "neurosurgeon-extended",
-    "edgent-extended",
     "random",
-    "device-only",
 )
-"""The published methods get the agent's action set.
+"""The published method gets the agent's action set.
 
-In their original form they may use only the full-precision model.
+In its original form it may use only the full-precision model.
 """
 SLOW_IMPORTS = (
     "drlctl.agents.training.train",
@@ -107,7 +107,7 @@ class DemoResult(msgspec.Struct, frozen=True, kw_only=True):
     summary: Summary
     """The results of all policies in the simulator."""
     live: Summary
-    """The results of the learned policy and of the best baseline on live nodes."""
+    """The results of the learned policy, the best baseline and the rivals on live nodes."""
 
 
 class Steps:
@@ -207,7 +207,7 @@ def run_demo(
     baseline = select_heuristics(summary.policies, LEARNED)[0]
     with steps.step(
         "live",
-        f"deploy it and {baseline} on live nodes: calm, a load spike, a shrinking link, an outage",
+        "serve live, with and without drlctl: calm, a load spike, a shrinking link, an outage",
     ):
         live = _run_live(scenario, profile, bundle, baseline, folder=folder, progress=steps.report)
 
@@ -296,7 +296,7 @@ def _run_live(
     folder: RunFolder,
     progress: Progress,
 ) -> Summary:
-    """Run the bundle and a baseline through the stress episode, live and then simulated.
+    """Run the bundle, a baseline and the rivals through the stress episode, live and simulated.
 
     The live run is on a site that has released the bundle.
     """
@@ -308,5 +308,6 @@ def _run_live(
     max_repeats = min(MAX_REPEATS, scenario.evaluation.max_repeats)
     scenario = replace(scenario, evaluation=replace(scenario.evaluation, max_repeats=max_repeats))
     run.save_scenario(scenario)
-    with open_live_matchup(scenario, profile, [baseline], bundle) as matchup:
+    names = [baseline, *list_rivals(scenario, profile)]
+    with open_live_matchup(scenario, profile, names, bundle) as matchup:
         return compare(matchup, run, progress)

@@ -357,7 +357,7 @@ class CostModel(msgspec.Struct, frozen=True, kw_only=True, dict=True, omit_defau
         """Find the index of a decision.
 
         Args:
-            decision: The decision. Its tau and route are ignored.
+            decision: The decision. Its tau, route and pin are ignored.
 
         Returns:
             Its index in `decisions`.

@@ -90,13 +90,14 @@ class OwnerRules:
         return np.where(is_forbidden & allowed.any(axis=1), substitutes, chosen)
 
     def enforce_one(self, observation: Observation, decision: Decision) -> Decision:
-        """The decision, or its substitute with the same tau and route.
+        """The decision, or its substitute with the same tau, route and pin.
 
         Raises InvalidDecision unless it is one of the choices.
         """
         raw = RawState.from_observation(observation)
         (index,) = self.enforce(raw, np.array([self.choices.find(decision)]))
-        return replace(self.choices.decisions[index], tau=decision.tau, route=decision.route)
+        allowed = self.choices.decisions[index]
+        return replace(allowed, tau=decision.tau, route=decision.route, pin=decision.pin)
 
     def _find_beyond_limits(self, raw: RawState, chosen: NDArray[np.int64]) -> BoolArray:
         """Find the decisions that reveal or lose more than their requests accept, bool [N]."""

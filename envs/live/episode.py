@@ -46,7 +46,7 @@ class DueRequest(NamedTuple):
     """Its index in the episode."""
     is_repeated: bool
     decision: Decision | None
-    """The agent's decision, if that came after the request was withdrawn."""
+    """The episode's pinned decision, or the agent's if that came after a withdrawal."""
 
 
 class _Question(NamedTuple):
@@ -62,7 +62,7 @@ class _Question(NamedTuple):
 class LiveEpisode:
     """The schedule and the progress of a running episode.
 
-    With `waits`, the workload waits for a late agent.
+    With `waits`, the workload waits for a late agent. `pinned` is sent with every request.
     """
 
     def __init__(
@@ -73,6 +73,7 @@ class LiveEpisode:
         requests: SampledRequests,
         *,
         waits: bool = False,
+        pinned: Decision | None = None,
     ) -> None:
         self.requests = requests
         self.background_s = draw_background(
@@ -89,6 +90,7 @@ class LiveEpisode:
         self.num_events = 0
         """Number of sent messages plus number of ended requests."""
         self._waits = waits
+        self._pinned = pinned
         self._budget_s = scenario.topology.decision_budget_s
         self._unsent = deque(range(len(self.requests.arrival_s)))
         self._next_background = 0
@@ -153,7 +155,8 @@ class LiveEpisode:
             return None
 
         index = self._unsent.popleft()
-        due = DueRequest(index, index in self._withdrawn, self._late_decisions.pop(index, None))
+        decision = self._late_decisions.pop(index, self._pinned)
+        due = DueRequest(index, index in self._withdrawn, decision)
         self._withdrawn.discard(index)
         self._running.add(index)
         if due.decision is None:

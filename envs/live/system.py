@@ -207,12 +207,23 @@ class LiveSystem:
         """
         return self._begin(seed, tau, decides=False, count=count)
 
+    def play_pinned(
+        self,
+        seed: int,
+        decision: Decision,
+        tau: TauSpec | None,
+        count: Callable[[int], None] | None,
+    ) -> SystemStep:
+        """Run a whole episode whose requests come with this decision, and return all outcomes."""
+        return self._begin(seed, tau, decides=False, pinned=decision, count=count)
+
     def _begin(
         self,
         seed: int,
         tau: TauSpec | None,
         *,
         decides: bool = True,
+        pinned: Decision | None = None,
         count: Callable[[int], None] | None = None,
     ) -> SystemStep:
         """Start an episode, and `wait`. With `decides`, this process decides its requests."""
@@ -233,7 +244,9 @@ class LiveSystem:
         if requests is None:
             num_examples = len(self._examples.labels)
             requests = draw_requests(self.scenario.workload, seed, num_examples, self._index)
-        episode = LiveEpisode(self.scenario, seed, self._number, requests, waits=self._waits)
+        episode = LiveEpisode(
+            self.scenario, seed, self._number, requests, waits=self._waits, pinned=pinned
+        )
         if self.job is not None:
             self.job.begin(self._number, tau)
             self._restart_other_clients(self.job, seed)

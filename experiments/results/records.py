@@ -78,6 +78,8 @@ class Record(msgspec.Struct, frozen=True, kw_only=True):
     prediction: int | None = None
     confidence: float | None = None
     correct: bool | None = None
+    losses: str = ""
+    """The lossy techniques that produced the response; empty if it is exact."""
     energy_joules: float = 0.0
     """The device's energy for the request. It is modelled, not measured."""
     link_bytes: tuple[int, int] = (0, 0)

@@ -2,7 +2,8 @@
 
 `run_episode` resets the system. Then the policy decides for each observation, and the system
 executes that decision, until no request is left. The loop takes no decisions if the device's
-released policy does (`OnDevice`), or if another machine runs the whole episode (`DistantSystem`).
+released policy does (`OnDevice`), if the requests come with a pinned decision (`PinningSystem`), or
+if another machine runs the whole episode (`DistantSystem`).
 `run_on_all_devices` does the same for several devices. make_records.py turns the `PlayedEpisode`
 into records.
 """
@@ -18,6 +19,7 @@ from typing import Protocol, runtime_checkable
 import msgspec
 from msgspec.structs import replace
 
+from drlctl.agents.heuristics.selection import Static
 from drlctl.agents.policy import LearningPolicy, NoDecision, Policy, TauRule
 from drlctl.envs.cost.owner_rules import OwnerRules
 from drlctl.envs.observation_batch import RawState
@@ -49,6 +51,20 @@ class ServingSystem(Protocol):
 
         `tau`: the rule for the number of local steps per round of the training job.
         """
+
+
+@runtime_checkable
+class PinningSystem(Protocol):
+    """A system whose requests can bring their decision, which the fallback then never replaces."""
+
+    def play_pinned(
+        self,
+        seed: int,
+        decision: Decision,
+        tau: TauSpec | None,
+        count: Callable[[int], None] | None,
+    ) -> SystemStep:
+        """Run a whole episode whose requests come with this decision, and return all outcomes."""
 
 
 class WithTau(msgspec.Struct, frozen=True, kw_only=True):
@@ -147,7 +163,13 @@ def run_episode(
 
     outcomes: dict[int, Outcome] = {}
     choices: dict[int, TimedDecision] = {}
-    step = _reset(system, decider, seed, tau, count)
+    pinned = find_pinned_decision(decider)
+    # A rule for tau needs the observations, which requests with a decision do not cause.
+    if pinned is not None and tau_rule is None and isinstance(system, PinningSystem):
+        step = system.play_pinned(seed, pinned, tau, count)
+    else:
+        step = _reset(system, decider, seed, tau, count)
+
     while True:
         _collect(step, outcomes)
         _show_outcomes(decider, step)
@@ -188,6 +210,13 @@ def unpack_policy(
     if isinstance(policy, WithTau):
         return policy.policy, policy.tau, policy.rule
     return policy, None, None
+
+
+def find_pinned_decision(policy: Policy | OnDevice) -> Decision | None:
+    """The one decision of a baseline that stands for serving without drlctl; else None."""
+    if isinstance(policy, Static) and policy.decision.pin is not None:
+        return policy.decision
+    return None
 
 
 def run_on_all_devices(

@@ -342,6 +342,9 @@ class Manifest(msgspec.Struct, frozen=True, kw_only=True, dict=True):
         find_codec(decision.codec)
         if decision.first is not None:
             self._check_cascade(decision, *decision.first)
+        if decision.pin is not None and decision.pin.backup is not None:
+            variant, exit = decision.pin.backup
+            self.check(Decision(model=self.model, variant=variant, cuts=(0, 0), exit=exit))
 
     def _check_cascade(self, decision: Decision, variant: str, exit: int) -> None:
         if variant not in self.variants:

@@ -117,6 +117,7 @@ from drlctl.runtime.messages.requests import (
     Decision,
     Failure,
     Outcome,
+    Pin,
     Receipt,
     Refused,
     Result,

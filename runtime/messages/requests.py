@@ -32,6 +32,15 @@ MAX_LABEL_CHARS = 1000
 """The longest label that a client may send. It is ample for a class name, and bounds a Submit."""
 
 
+class Pin(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
+    """Turns off drlctl's failover for a decision, as in an application without drlctl."""
+
+    backup: tuple[Annotated[str, msgspec.Meta(max_length=MAX_NAME_CHARS)], Count] | None = None
+    """The variant and the exit of the application's own fallback on the device; None for none."""
+    timeout_s: NotNegative = 0.0
+    """The time from the request's arrival until that backup starts. A failure starts it at once."""
+
+
 class Decision(Tagged, kw_only=True, omit_defaults=True):
     """Where and how one request runs.
 
@@ -72,6 +81,8 @@ class Decision(Tagged, kw_only=True, omit_defaults=True):
     The device computes that step, and answers if its risk of disagreeing with the full model is low
     enough. Otherwise the request escalates to the other fields, which must be exact.
     """
+    pin: Pin | None = None
+    """Set by the baselines that stand for serving without drlctl, which get no failover."""
 
     def __post_init__(self) -> None:
         p, q = self.cuts
@@ -94,10 +105,10 @@ class Decision(Tagged, kw_only=True, omit_defaults=True):
             raise InvalidDecision(f"tau must be >= 1, got {self.tau}")
 
     def to_candidate(self) -> Decision:
-        """This decision without tau and route, which is the form that cost models use."""
-        if self.tau is None and not self.route:
+        """This decision without tau, route and pin, which is the form that cost models use."""
+        if self.tau is None and not self.route and self.pin is None:
             return self
-        return replace(self, tau=None, route="")
+        return replace(self, tau=None, route="", pin=None)
 
     def label(self) -> str:
         """A short text such as `int8 x1 d2-e5`: the variant, the exit and the partition points.

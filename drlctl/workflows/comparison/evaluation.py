@@ -16,6 +16,7 @@ from drlctl.envs.workload import compute_mean_rate_per_s
 from drlctl.experiments.results.runs import RunFolder, create_run
 from drlctl.experiments.running.evaluate import adapt_for_evaluation
 from drlctl.experiments.studies.policies.comparison import compare
+from drlctl.experiments.studies.policies.gains import PRETRAINED
 from drlctl.experiments.studies.policies.summary import Summary
 from drlctl.runtime.errors import InvalidProfile
 from drlctl.runtime.host.progress import Progress
@@ -24,11 +25,11 @@ from drlctl.workflows.comparison.matchup import open_live_matchup
 from drlctl.workflows.comparison.policies import (
     BESIDE_A_JOB,
     BY_DEFAULT,
-    FOR_SLOW_MODELS,
     LEARNED,
     choose_reference,
     copy_learning_curve,
 )
+from drlctl.workflows.comparison.rivals import list_rivals
 from drlctl.workflows.profiles.profiling import ensure_pair
 
 LIVE_EPISODE_S = 12.0
@@ -40,17 +41,16 @@ def plan_live(
     given: Scenario,
     model: str,
     path: Path | None,
-    names: list[str],
     *,
     seeds: Sequence[int],
     num_requests: int | None,
-) -> tuple[ProfiledScenario, list[str]]:
-    """The scenario, profile and policies for these options of `drlctl evaluate`.
+) -> ProfiledScenario:
+    """The scenario and the profile for these options of `drlctl evaluate`.
 
     Raises what `ensure_pair` raises.
 
     A slow model stretches the default episodes to an hour or more in all. It gets three short ones
-    instead, and fewer policies.
+    instead.
     """
     note(*describe_unmodelled(list_unmodelled(given)))
     scenario, profile = ensure_pair(given, model, path)
@@ -64,8 +64,7 @@ def plan_live(
             max_repeats=1,
         )
         scenario = replace(scenario, evaluation=short)
-        names = names or list(FOR_SLOW_MODELS)
-    return ProfiledScenario(override_evaluation(scenario, seeds, num_requests), profile), names
+    return ProfiledScenario(override_evaluation(scenario, seeds, num_requests), profile)
 
 
 def evaluate_live(
@@ -79,10 +78,13 @@ def evaluate_live(
     name: str | None = None,
     progress: Progress,
 ) -> tuple[RunFolder, Summary]:
-    """Compare the policies `names` (default: BY_DEFAULT or BESIDE_A_JOB) and the bundle.
+    """Compare the policies `names` and the bundle.
+
+    By default they are the rivals, BY_DEFAULT and, without a bundle, the pretrained policy. Beside
+    a training job they are BESIDE_A_JOB.
 
     `reference`: the policy with which the others are compared; by default the bundle's, else the
-    first of `names`, else greedy.
+    first of `names`.
     Raises what `open_live_matchup`, `create_run` and `compare` raise.
     """
     if profile.of_running_nodes:
@@ -93,9 +95,11 @@ def evaluate_live(
 
     evaluated = adapt_for_evaluation(scenario)
     learned = LEARNED if bundle is not None else None
-    preferred = [LEARNED, *names, "greedy"]
-    names = names or (BESIDE_A_JOB if scenario.job else BY_DEFAULT)
-    against = choose_reference([*names, learned] if learned else names, reference, preferred)
+    if not names and scenario.job:
+        names = BESIDE_A_JOB
+    elif not names:
+        names = [learned or PRETRAINED, *list_rivals(evaluated, profile), *BY_DEFAULT]
+    against = choose_reference([*names, learned] if learned else names, reference, [LEARNED])
     with open_live_matchup(evaluated, profile, names, bundle) as matchup:
         folder = create_run(
             root,

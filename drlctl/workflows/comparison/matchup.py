@@ -50,6 +50,7 @@ from drlctl.workflows.comparison.policies import (
     make_tau_rules,
     strip_tau_rules,
 )
+from drlctl.workflows.comparison.rivals import TUNED_RIVALS, Rivals
 
 CHOICE_SEEDS = range(600_000, 600_064)
 """Seeds of the episodes in which the best heuristic is found. No evaluation uses them."""
@@ -160,7 +161,7 @@ def find_heuristics(names: Sequence[str], scenario: Scenario, others: Sequence[s
     `others`: further valid names, such as `learned`, which the result leaves out. Raises
     InvalidInput for an unknown name.
     """
-    known = [*HEURISTICS, *import_policies(names), *TUNED, *others]
+    known = [*HEURISTICS, *import_policies(names), *TUNED, *TUNED_RIVALS, *others]
     return strip_tau_rules(names, scenario, known) - {*others}
 
 
@@ -173,11 +174,14 @@ def make_policies(
 ) -> dict[str, Policy]:
     """Heuristics by name, without those that the scenario's privacy limit forbids."""
     factories = {**HEURISTICS, **import_policies(names)}
+    rivals = Rivals(scenario, profile, all_decisions)
     policies: dict[str, Policy] = {}
     for name in sorted(names):
         try:
             if name in ONE_SERVER:
                 policies[name] = _give_best_server(name, scenario, profile, all_decisions)
+            elif name in TUNED_RIVALS:
+                policies[name] = TUNED_RIVALS[name](rivals)
             elif name in TUNED:
                 policies[name] = TUNED[name](scenario, profile, action_set)
             else:

@@ -38,16 +38,16 @@ from drlctl.experiments.studies.policies.summary import CLAIRVOYANT, Summary, se
 from drlctl.runtime.config.factories import identify_code
 from drlctl.runtime.errors import InvalidInput
 from drlctl.runtime.host.progress import Progress, scale_progress
-from drlctl.runtime.messages import TIERS
 from drlctl.runtime.storage.files import write_json
 from drlctl.site.devices import SiteDevice
 from drlctl.workflows.comparison.evaluation import count_live_requests, override_evaluation
 from drlctl.workflows.comparison.matchup import find_heuristics, make_record_sources
 from drlctl.workflows.comparison.policies import (
+    BY_DEFAULT,
     LEARNED,
     choose_reference,
-    get_default_simulated_names,
 )
+from drlctl.workflows.comparison.rivals import list_rivals
 from drlctl.workflows.comparison.simulation import (
     SimulatedPart,
     evaluate_simulated,
@@ -100,13 +100,12 @@ def plan_comparison(
 ) -> SiteComparison:
     """Plan a comparison of the released policy, or of a bundle.
 
-    It meets the single-tier policies, and `names` or else all fast heuristics.
+    It meets the rivals, and `names` or else BY_DEFAULT.
 
     Raises InvalidInput for a policy that is unknown or needs a cloud, and InvalidBundle.
     """
     scenario, profile = site.pair
-    absent = set() if profile.has_cloud else {"cloud-only"}
-    if absent.intersection(names):
+    if "cloud-only" in names and not profile.has_cloud:
         raise InvalidInput(
             "the policy cloud-only needs a cloud, and the site reaches none; leave it out"
         )
@@ -127,8 +126,8 @@ def plan_comparison(
             notices=[*site.notices, f"{LEARNED} is the pretrained policy, which the site runs"]
         )
 
-    live_names = sorted({subject, *names, *(f"{tier}-only" for tier in TIERS)} - absent)
-    all_names = sorted({*live_names, *(names or get_default_simulated_names(scenario))} - absent)
+    live_names = sorted({subject, *names, *list_rivals(adapt_for_evaluation(scenario), profile)})
+    all_names = sorted({*live_names, *(names or BY_DEFAULT)})
     find_heuristics(all_names, scenario, [LEARNED])  # only to raise for an unknown name
     reference = choose_reference([*all_names, CLAIRVOYANT], reference, [subject])
     fitted = site.fit_bundle(site.policy.bundle if bundle is None else load_bundle(bundle))

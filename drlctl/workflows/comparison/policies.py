@@ -42,22 +42,11 @@ LEARNED = "learned"
 """Name of the bundle's policy."""
 BESIDE_A_JOB = tuple(f"queue-price, {rule}" for rule in TUNED_TAUS)
 """The policies of a comparison beside a training job. The first is the usual reference."""
-BY_DEFAULT = (
-    "cloud-only",
-    "device-only",
-    "edge-only",
-    "edgent",
-    "greedy",
-    "neurosurgeon",
-    "queue-price-tuned",
-    "random",
-)
-"""The policies of a live comparison, which takes most of a minute for each.
+BY_DEFAULT = ("queue-price-tuned", "neurosurgeon")
+"""The baselines of a live comparison and of a site's, beside the rivals (rivals.py).
 
-All others can be named.
+They are the strongest heuristic and the best-known published one. All others can be named.
 """
-FOR_SLOW_MODELS = ("queue-price-tuned", "device-only", "edge-only")
-"""The policies of a short live comparison. Without a bundle, the first is the reference."""
 
 
 def get_default_simulated_names(scenario: Scenario) -> tuple[str, ...]:

@@ -61,6 +61,7 @@ from drlctl.workflows.comparison.policies import (
     make_learned_rule,
     make_tau_rules,
 )
+from drlctl.workflows.comparison.rivals import list_rivals
 from drlctl.workflows.spread import Part, spread
 
 REFERENCES = ("queue-price-tuned", "greedy", BESIDE_A_JOB[0])
@@ -102,7 +103,8 @@ def evaluate_simulated(
 ) -> tuple[RunFolder, Summary]:
     """Compare the policies `names`, the `own` ones and the bundles, in a new run folder.
 
-    By default, `names` are those of `get_default_simulated_names`.
+    By default, `names` are those of `get_default_simulated_names` and, without a training job, the
+    rivals.
 
     Bundles that differ only in their training seed are one policy. `reference`: the policy with
     which the others are compared; by default the first of REFERENCES that takes part. `ray`:
@@ -117,6 +119,8 @@ def evaluate_simulated(
     by_default = [
         name for name in get_default_simulated_names(evaluated) if name != "cloud-only" or has_cloud
     ]
+    if not names and scenario.job is None:
+        by_default += list_rivals(evaluated, profile)
     names = tuple(dict.fromkeys([*(names or by_default), *own]))
     whole = SimulatedPart(
         scenario=evaluated,

@@ -156,6 +156,8 @@ def _choose_hedge_at_s(
 ) -> float:
     if attempts.get_top(sim, attempt) == DEVICE:
         return math.inf
+    if sim.env.constants.is_pinned:
+        return max(sim.env.now_s, request.arrival_s + sim.env.constants.pin_timeout_s)
     backup_s = failover.estimate_backup_s(sim, request)
     hop = sim.hops[attempt.hop]
     is_contended = hop.estimate.congestion.window < math.inf and hop.upstream_report.num_others > 0

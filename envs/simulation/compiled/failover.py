@@ -37,7 +37,13 @@ def add_options(sim: SimState, request: SimulatedRequest) -> None:
             uses_device |= attempt.state == LOCAL or not is_offloaded
             is_running |= pipeline.is_running(attempt)
 
-    if sim.demands[request.exit_path].top == DEVICE or not (sim.env.constants.hedge or is_broken):
+    constants = sim.env.constants
+    if constants.is_pinned:
+        if constants.pin_timeout_s < math.inf and not uses_device:
+            attempts.allocate(sim, request, request.node, constants.first_backup, request.hop)
+        return
+
+    if sim.demands[request.exit_path].top == DEVICE or not (constants.hedge or is_broken):
         return
     would_block = (
         sim.demands[request.exit_path].has_stages[DEVICE]

@@ -182,7 +182,8 @@ def _decide(sim: SimState, exit_path: int) -> None:
     env.asked = NONE
     demand = sim.demands[exit_path]
     request.exit_path = demand.cloud_path if sim.hops[request.hop].leads_to_cloud else exit_path
-    if demand.top > DEVICE and accounts.is_used_up(sim.devices[request.node].balance.traffic):
+    may_move = demand.top > DEVICE and not env.constants.is_pinned
+    if may_move and accounts.is_used_up(sim.devices[request.node].balance.traffic):
         # The budget for traffic is spent, so the device computes.
         request.exit_path = env.constants.first_backup
     if request.is_open:

@@ -30,7 +30,7 @@ from drlctl.runtime.artifacts.manifest import Manifest
 from drlctl.runtime.core.device.failover import list_backup_decisions
 from drlctl.runtime.core.device.routes import compute_cloud_time_factor
 from drlctl.runtime.errors import InvalidConfig, InvalidProfile
-from drlctl.runtime.messages import TIERS, Decision
+from drlctl.runtime.messages import TIERS, Decision, Pin
 from drlctl.runtime.profiling.profile import Profile
 
 
@@ -44,6 +44,8 @@ class Setup:
         cost_model: CostModel,
         split: str,
         expected_error: bool,
+        *,
+        pin: Pin | None = None,
     ) -> None:
         self.scenario = scenario
         self.profile = profile
@@ -61,6 +63,8 @@ class Setup:
         self.job = build_training_job(scenario, profile)
         manifest = build_tier_manifests(profile, split)["device"]
         backups = list_backup_decisions(manifest, scenario.allowance)
+        if pin is not None and pin.backup is not None:
+            backups = (manifest.decide_on_device(*pin.backup),)
         self.backups_s = np.array([manifest.expected_s(decision, "device") for decision in backups])
 
         # Infinite if the profile has no times for the device.
@@ -93,7 +97,7 @@ class Setup:
             sizes - sizes.mean() if sizes is not None else np.zeros(self.predictions.num_examples)
         )
         first_backup = cost_model.num_exit_paths if runnable else 0
-        self.constants = _build_constants(scenario, profile, split, manifest, first_backup)
+        self.constants = _build_constants(scenario, profile, split, manifest, first_backup, pin=pin)
 
 
 def check_no_cascades(cost_model: CostModel) -> None:
@@ -132,7 +136,13 @@ def _list_moved(
 
 
 def _build_constants(
-    scenario: Scenario, profile: Profile, split: str, manifest: Manifest, first_backup: int
+    scenario: Scenario,
+    profile: Profile,
+    split: str,
+    manifest: Manifest,
+    first_backup: int,
+    *,
+    pin: Pin | None,
 ) -> Constants:
     topology = scenario.topology
     radio = topology.radio_power
@@ -150,6 +160,8 @@ def _build_constants(
         idle_after_s=topology.idle_after_s,
         has_prices=scenario.goals.has_prices,
         hedge=topology.hedge,
+        is_pinned=pin is not None,
+        pin_timeout_s=pin.timeout_s if pin is not None and pin.backup else np.inf,
         result_bytes=profile.result_bytes,
         speed_step_s=profile.speed_trace.step_s,
         background_s=compute_background_job_s(scenario, profile),

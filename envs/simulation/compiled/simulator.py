@@ -27,7 +27,7 @@ from drlctl.envs.simulation.compiled.quantities import EndedBatch
 from drlctl.envs.simulation.compiled.setup import Setup, check_no_cascades
 from drlctl.runtime.core.accounts import Accounts
 from drlctl.runtime.errors import InvalidDecision
-from drlctl.runtime.messages import Decision, TauSpec
+from drlctl.runtime.messages import Decision, Pin, TauSpec
 from drlctl.runtime.profiling.profile import Profile
 
 POOL_SIZE = 256
@@ -71,6 +71,7 @@ class VectorSim:
     `own_price`: the price of requests in place of the scenario's objective.
     `varied_share`: the share of the episodes with other links and loads than the scenario's
     (envs/simulation/variation.py).
+    `pin`: the pin of all decisions, which turns off failover.
     Raises InvalidProfile if the profile does not fit the scenario, and InvalidDecision for
     decisions that it does not cover.
     """
@@ -87,6 +88,7 @@ class VectorSim:
         pool_size: int = POOL_SIZE,
         own_price: OwnPrice | None = None,
         varied_share: float = 0.0,
+        pin: Pin | None = None,
     ) -> None:
         self._varied_share = varied_share
         self.cost_model = build_action_set_costs(scenario, profile, split, decisions)
@@ -95,7 +97,7 @@ class VectorSim:
         self.num_envs = num_envs
         self._pool_size = pool_size // scenario.topology.num_devices
         check_no_cascades(self.cost_model)
-        self._setup = Setup(scenario, profile, self.cost_model, split, expected_error)
+        self._setup = Setup(scenario, profile, self.cost_model, split, expected_error, pin=pin)
         self._batch = EpisodeBatch(self._setup, num_envs, own_price)
         self._drawn: list[int] = []
         """The seeds from which the pool was drawn."""

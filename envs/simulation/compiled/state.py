@@ -85,6 +85,10 @@ class Constants:
     has_prices: bool
     """Whether goals add prices to the cost, so that devices keep accounts."""
     hedge: bool
+    is_pinned: bool
+    """Whether all decisions have a `Pin`, which turns off failover."""
+    pin_timeout_s: float
+    """When the pin's backup starts, which is then the only backup; infinite if it has none."""
     has_cloud: bool
     result_bytes: int
     speed_step_s: float

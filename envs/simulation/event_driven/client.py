@@ -22,14 +22,17 @@ class DeviceClient:
         device: SimulatedNode,
         seed: int,
         index: int,
+        *,
+        pinned: Decision | None = None,
     ) -> None:
-        """`index` is the number of the device, from 0."""
+        """`index` is the number of the device, from 0. `pinned` is sent with every request."""
         assert isinstance(device.machine, DeviceMachine)
         self.device = device
         self.machine = device.machine
         self._constants = constants
         self._clock = clock
         self._seed = seed
+        self._pinned = pinned
         self.first_id = index * constants.scenario.workload.num_requests
         """The episode-wide id of this device's first request.
 
@@ -64,7 +67,7 @@ class DeviceClient:
         image = example
         if self.requests.perturbed[request_id]:
             image = -1 - request_id - self.first_id  # unique among the requests of all devices
-        self.inputs[request_id] = SimulatedInput(example, image)
+        self.inputs[request_id] = SimulatedInput(example, image, self._pinned)
 
         scenario = self._constants.scenario
         workload = scenario.workload
@@ -73,6 +76,7 @@ class DeviceClient:
             model=scenario.model,
             deadline_s=workload.deadline_s,
             grace_s=workload.grace_s,
+            decision=self._pinned,
             stream=workload.inputs.stream,
             with_output=not self._constants.profile.classes,
         )

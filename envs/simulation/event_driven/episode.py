@@ -56,9 +56,16 @@ class EventEpisode:
     """
 
     def __init__(
-        self, constants: SimulationConstants, seed: int, tau: TauSpec | None = None
+        self,
+        constants: SimulationConstants,
+        seed: int,
+        tau: TauSpec | None = None,
+        pinned: Decision | None = None,
     ) -> None:
-        """`tau` is the rule that sets the training job's tau. If None, decisions set it."""
+        """`tau` is the rule that sets the training job's tau. If None, decisions set it.
+
+        `pinned` is a decision that comes with every request.
+        """
         self._constants = constants
         self._clock = Clock()
         self.nodes = build_simulated_nodes(constants, self._clock, seed)
@@ -71,7 +78,7 @@ class EventEpisode:
             self.nodes[config.name] for config in constants.configs if config.tier == "device"
         ]
         self.clients = [
-            DeviceClient(constants, self._clock, device, seed, index)
+            DeviceClient(constants, self._clock, device, seed, index, pinned=pinned)
             for index, device in enumerate(devices)
         ]
         for client in self.clients:

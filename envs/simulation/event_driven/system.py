@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 
 from drlctl.envs.cost.model import build_cost_model
 from drlctl.envs.scenario import Scenario
@@ -48,6 +48,17 @@ class EventSystem:
         `tau` is the rule that sets the training job's tau. If it is None, decisions set it.
         """
         self._episode = EventEpisode(self._constants, seed, tau)
+        return self._advance(self._episode)
+
+    def play_pinned(
+        self,
+        seed: int,
+        decision: Decision,
+        tau: TauSpec | None,
+        count: Callable[[int], None] | None,
+    ) -> SystemStep:
+        """Run a whole episode whose requests come with this decision, and return all outcomes."""
+        self._episode = EventEpisode(self._constants, seed, tau, self._validate(decision))
         return self._advance(self._episode)
 
     def execute(self, decision: Decision) -> SystemStep:

@@ -10,6 +10,7 @@ from __future__ import annotations
 from drlctl.envs.simulation.supported import describe_unmodelled
 from drlctl.experiments.results.difference import TOO_FEW
 from drlctl.experiments.results.metrics import COST, UNLABELLED
+from drlctl.experiments.studies.policies.gains import TIMEOUT_FALLBACK
 from drlctl.experiments.studies.policies.summary import Summary, select_heuristics
 from drlctl.runtime.host.keep_awake import NOTICE
 from drlctl.runtime.host.steal import DISTURBING_STEAL, is_disturbed
@@ -79,7 +80,9 @@ def describe_few_seeds(summary: Summary) -> list[str]:
 def describe_fallbacks(summary: Summary) -> list[str]:
     """A sentence about the policies that decided less than `OWN_SHARE` of their live requests."""
     shares = {
-        name: (policy.fallbacks or 0) / policy.requests for name, policy in summary.policies.items()
+        name: (policy.fallbacks or 0) / policy.requests
+        for name, policy in summary.policies.items()
+        if name != TIMEOUT_FALLBACK  # its fallback is its own
     }
     affected = [
         f"{share:.0%} of {name}'s" for name, share in shares.items() if 1 - share < OWN_SHARE
@@ -92,6 +95,20 @@ def describe_fallbacks(summary: Summary) -> list[str]:
             f"the fallback decided {' and '.join(affected)} requests, after a failover or a late"
             " decision; against late decisions, use a quiet machine or raise"
             " topology.decision_budget_s"
+        )
+    ]
+
+
+def describe_simulator_error(summary: Summary) -> list[str]:
+    """For a live run, a sentence on how far the simulator was off."""
+    gap = summary.sim_to_live
+    if gap is None or summary.reference not in (errors := gap.cost_pct_error_by_policy):
+        return []
+    return [
+        (
+            f"the simulator was off by {errors[str(summary.reference)]:+.1f}% in the cost of"
+            f" {summary.reference}, and by {min(errors.values()):+.1f}% to"
+            f" {max(errors.values()):+.1f}% for all policies"
         )
     ]
 

@@ -1,76 +1,114 @@
-"""The first lines of a site's report.
+"""The comparison with and without drlctl, which opens a report.
 
-They have its policy's gain over never or always offloading, and the simulator's error.
+Its rows are ways to serve a model. All but drlctl's have a pinned decision, and so no failover.
 """
 
 from __future__ import annotations
 
-from drlctl.experiments.results.difference import TOO_FEW
-from drlctl.experiments.studies.policies.summary import PolicySummary, Summary
+from collections.abc import Mapping
 
-RIVALS = {"the device alone": ("device-only",), "always offloading": ("edge-only", "cloud-only")}
-"""Baseline -> the policies that stand for it. If there are several, the cheapest one counts."""
+import numpy as np
 
+from drlctl.experiments.output.report import Block, Grid, Text
+from drlctl.experiments.results.columns import Results
+from drlctl.experiments.results.metrics import MS, PERCENT, compute_accuracy
+from drlctl.experiments.studies.policies.summary import ServingResult, Summary
 
-def describe_gains(summary: Summary) -> list[str]:
-    """A line for each rival, and for a live run one about the simulator.
-
-    The summary's reference is the site's policy.
-    """
-    own = summary.policies.get(str(summary.reference))
-    where = "live" if summary.system == "live" else "SIMULATED"
-    lines = []
-    for title, names in RIVALS.items():
-        rival = next((policy for name, policy in summary.policies.items() if name in names), None)
-        gain = "no result, because the privacy limit forbids it or its episodes failed"
-        if own is not None and rival is not None:
-            gain = (
-                f"{summary.reference} {_describe_saving(rival)}; {_describe_service(own)}, against"
-                f" {_describe_service(rival)}"
-            )
-        lines.append(f"{where}, over {title}: {gain}")
-
-    gap = summary.sim_to_live
-    if gap is not None and summary.reference in (errors := gap.cost_pct_error_by_policy):
-        lines.append(
-            f"the simulator was off by {errors[str(summary.reference)]:+.1f}% in the cost of"
-            f" {summary.reference}, and by {min(errors.values()):+.1f}% to"
-            f" {max(errors.values()):+.1f}% for all policies"
-        )
-    return lines
+PRETRAINED = "pretrained"
+"""The policy that stands for drlctl in a run without a learned one."""
+SMALL_MODEL = "small-model"
+TIMEOUT_FALLBACK = "timeout-fallback"
+DRLCTL = "drlctl"
+ROWS = {
+    "device only": ("device-only",),
+    "server only": ("edge-only", "cloud-only"),
+    DRLCTL: (),
+    "small model only": (SMALL_MODEL,),
+    "hand-written fallback": (TIMEOUT_FALLBACK,),
+}
+"""Row -> the rivals that may stand for it. Of several, the cheapest counts."""
+RIVALS = frozenset(name for names in ROWS.values() for name in names)
 
 
-def _describe_saving(rival: PolicySummary) -> str:
-    """What the site's policy saves.
+def compare_with_rivals(
+    results: Mapping[str, Results], learned: str | None
+) -> tuple[ServingResult, ...]:
+    """The rows whose policies have results; none unless they are drlctl's and at least one more."""
+    rows = []
+    for title, names in (ROWS | {DRLCTL: (learned or PRETRAINED,)}).items():
+        costs = {name: results[name].get_known("cost").mean() for name in names if name in results}
+        if costs:
+            policy = min(costs, key=costs.__getitem__)
+            rows.append(_summarise_row(title, policy, results[policy]))
 
-    The verdict is about the rival, so "cheaper" is a loss for the site.
-    """
-    difference = rival.difference
-    if difference is None or (saving := difference.saving) is None:
-        return "has no relative saving"
-
-    amount = f"saves {saving.mean:.1%} of the cost"
-    low, high = saving.low, saving.high
-    if saving.mean < 0:
-        amount = f"costs {-saving.mean:.1%} more"
-        low, high = -high, -low
-    if difference.interval == TOO_FEW:
-        interval = TOO_FEW
-    else:
-        interval = f"95 % interval {low:.1%} to {high:.1%}"
-
-    verdict = {
-        "dearer": "",
-        "unclear": ", which is no clear difference",
-        "cheaper": ", which is a LOSS",
-    }[difference.verdict]
-    return f"{amount} ({interval}){verdict}"
+    has_drlctl = any(row.name == DRLCTL for row in rows)
+    return tuple(rows) if has_drlctl and len(rows) > 1 else ()
 
 
-def _describe_service(policy: PolicySummary) -> str:
-    median = (
-        "beyond the SLO"
-        if policy.latency_p50_s is None
-        else f"of {policy.latency_p50_s * 1e3:.1f} ms"
+def _summarise_row(title: str, policy: str, arm: Results) -> ServingResult:
+    is_on_time = arm.columns["miss"] == 0
+    num_requests = len(arm.get_known("cost"))
+    goodput = None
+    if compute_accuracy(arm) is not None:
+        goodput = float(np.sum(is_on_time & (arm.columns["right"] == 1)) / num_requests)
+
+    decisions = (action.decision for action in arm.first_actions.values())
+    return ServingResult(
+        name=title,
+        policy=policy,
+        on_time_fraction=float(is_on_time.sum() / num_requests),
+        correct_on_time_fraction=goodput,
+        pinned=next((decision for decision in decisions if decision.pin is not None), None),
     )
-    return f"{1 - policy.miss_fraction:.1%} on time and a median {median}"
+
+
+def name_correct_column(summary: Summary) -> str:
+    """The title of the column after `on time`."""
+    return "and agreeing" if summary.is_unlabelled else "and correct"
+
+
+def format_shares(row: ServingResult) -> tuple[str, str]:
+    """A row's shares of requests that are on time, and also correct."""
+    correct = row.correct_on_time_fraction
+    return PERCENT.write(row.on_time_fraction), "" if correct is None else PERCENT.write(correct)
+
+
+def report_gains(summary: Summary) -> list[Block]:
+    """The table of the comparison, with its conditions; nothing if the run has none."""
+    rows = summary.with_and_without
+    if not rows:
+        return []
+
+    num = len(summary.seeds)
+    where = "LIVE" if summary.system == "live" else "SIMULATED"
+    grid = Grid(
+        header=(
+            f"{where}, {num} episode{'s' if num > 1 else ''}",
+            "on time",
+            name_correct_column(summary),
+            "policy",
+        ),
+        rows=tuple((row.name, *format_shares(row), _describe_policy(row)) for row in rows),
+        emphasised=[row.name for row in rows].index(DRLCTL),
+        prose="policy",
+        name="with-and-without",
+    )
+    lines = ["The other rows get no failover from drlctl, and are tuned in the simulator."]
+    if summary.is_unlabelled:
+        lines.append("There are no labels, so predictions are compared with the full model's.")
+    if missing := [title for title in ROWS if all(row.name != title for row in rows)]:
+        lines.append(f"Not allowed here, not chosen, or failed: {', '.join(missing)}.")
+    return [grid, Text(lines, "soft")]
+
+
+def _describe_policy(row: ServingResult) -> str:
+    """The name of a row's policy, with the results of its tuning."""
+    decision = row.pinned
+    if decision is None or decision.pin is None:
+        return row.policy
+    if decision.pin.backup is not None:
+        variant, exit = decision.pin.backup
+        return f"{row.policy}: {variant} x{exit} after {MS.write(decision.pin.timeout_s)} ms"
+    if row.policy == SMALL_MODEL:
+        return f"{row.policy}: {decision.variant} x{decision.exit}"
+    return row.policy

@@ -19,13 +19,14 @@ from drlctl.experiments.studies.policies.conclusions import (
     describe_few_seeds,
     describe_labels,
     describe_lost_episodes,
+    describe_simulator_error,
     describe_steal_time,
     list_caveats,
     write_headline,
 )
 from drlctl.experiments.studies.policies.cost_terms import format_cost_definition
 from drlctl.experiments.studies.policies.episodes import make_row
-from drlctl.experiments.studies.policies.gains import describe_gains
+from drlctl.experiments.studies.policies.gains import report_gains
 from drlctl.experiments.studies.policies.goals import report_goals
 from drlctl.experiments.studies.policies.summary import Summary, load_summary
 from drlctl.experiments.studies.policies.tables import (
@@ -53,38 +54,37 @@ def make_run_report(folder: RunFolder, summary: Summary, *, with_plots: bool) ->
     path = folder.records if live is None else check.records
     records = read_records(path) if path.exists() else []
     plots: Sequence[Plot] = ()
+    gains = report_gains(live or summary)
     if with_plots:
         from drlctl.experiments.studies.policies.figures import make_run_plots
 
-        plots = make_run_plots(folder, summary, live, records)
+        picture, plots = make_run_plots(folder, summary, live, records)
+        gains += picture
     report = make_policies_report(summary, folder.load_scenario(), records, plots, live)
-    # Only the evaluation of a running site has these sentences about its nodes.
-    if not summary.nodes:
-        return report
-    # A site's report has the policy's gains after its plots. It also shows the comparison in the
-    # simulator that was fitted to the site.
-    gains = describe_gains(summary)
-    blocks: list[Block] = []
-    if (path := RunFolder(folder.profiled).summary).exists():
-        simulated = load_summary(path)
-        gains += describe_gains(simulated)
-        blocks = [
-            Text(["", _describe_episodes(simulated)]),
-            make_policies_grid(simulated, name="profiled"),
-            Text([write_headline(simulated)]),
-            *report_goals(simulated.goals),
-        ]
-    opening, *results, files = report.sections
-    return Report(
-        report.title,
-        [
-            opening,
-            Section("", [Text(gains, "list")]),
-            *results,
-            Section("On the recorded traffic", blocks),
-            files,
-        ],
-    )
+    *results, files = report.sections
+    sections = [
+        Section("With and without drlctl", gains),
+        *results,
+        *_report_site(folder, summary),
+        files,
+    ]
+    return Report(report.title, sections)
+
+
+def _report_site(folder: RunFolder, summary: Summary) -> list[Section]:
+    """For a site's live run: the comparison in the simulator that was fitted to it."""
+    path = RunFolder(folder.profiled).summary
+    if not path.exists():
+        return []
+
+    simulated = load_summary(path)
+    blocks = [
+        Text([*describe_simulator_error(summary), _describe_episodes(simulated)]),
+        make_policies_grid(simulated, name="profiled"),
+        Text([write_headline(simulated)]),
+        *report_goals(simulated.goals),
+    ]
+    return [Section("On the recorded traffic", blocks)]
 
 
 def make_policies_report(
@@ -110,12 +110,12 @@ def make_policies_report(
     gap = (live or summary).sim_to_live
     sections = [
         Section(
-            "",
+            "Policies",
             [Text([write_headline(summary)], "headline"), Text(setting, "soft"), *plots],
             only="page",
         ),
         Section("", _make_overview(summary, scenario, live), only="page"),
-        Section("", [Text(_list_conditions(summary))], only="terminal"),
+        Section("Policies", [Text(_list_conditions(summary))], only="terminal"),
         Section("Goals", report_goals(summary.goals)),
         Section(
             "All policies",

@@ -43,6 +43,7 @@ from drlctl.experiments.running.make_records import Annotator, RecordSources
 from drlctl.experiments.running.rollout import (
     EvaluatedPolicy,
     WithTau,
+    find_pinned_decision,
     is_batched,
     run_on_all_devices,
     unpack_policy,
@@ -234,14 +235,18 @@ def _run_together(
     # and `rule` decides them.
     decider, tau, rule = unpack_policy(evaluated)
     policy = cast(BatchPolicy, decider)
-    rules = build_owner_rules(scenario, profile, policy.decisions)
+    pinned = find_pinned_decision(policy)
+    pin = None if pinned is None else pinned.pin
+    # Like a client's own decision, a pinned one is never replaced.
+    rules = build_owner_rules(scenario, profile, policy.decisions) if pinned is None else None
     sim = VectorSim(
         scenario,
         profile,
         len(seeds),
         split=SPLIT,
-        decisions=rules.choices.decisions,
+        decisions=policy.decisions if rules is None else rules.choices.decisions,
         pool_size=len(seeds),
+        pin=pin,
     )
     job = sim.cost_model.job
     if rule is None:
@@ -264,11 +269,11 @@ def _run_together(
         if number % STEPS_PER_REPORT == 0:
             progress(f"compiled simulator: {evaluated.name}", number / sim.num_requests)
         chosen = policy.choose(raw)
-        actions = rules.enforce(raw, chosen)
+        actions = chosen if rules is None else rules.enforce(raw, chosen)
         columns["arrival_s"][0, episodes, sim.request_ids] = sim.arrival_s
         columns["replaced"][0, episodes, sim.request_ids] = actions != chosen
 
-        decision = sim.decisions[actions[0]]  # of the first episode
+        decision = replace(sim.decisions[actions[0]], pin=pin)  # of the first episode
         tau_rows = None
         if job is not None and rule is not None:
             tau_rows = job.find_rows(rule.choose_taus(raw))

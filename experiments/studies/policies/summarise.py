@@ -24,6 +24,7 @@ from drlctl.experiments.results.runs import RunInfo
 from drlctl.experiments.results.stats import estimate_mean
 from drlctl.experiments.running.evaluate import EpisodeFailure
 from drlctl.experiments.running.sim_to_live import SimToLive
+from drlctl.experiments.studies.policies.gains import compare_with_rivals
 from drlctl.experiments.studies.policies.summary import (
     DecisionShare,
     HeadToHead,
@@ -92,6 +93,7 @@ def summarise(
         hindsight = _compare_with_best(learned, cheapest, results, groups, chosen_before=False)
 
     return Summary(
+        with_and_without=compare_with_rivals(results, learned),
         run=info.name,
         scenario=scenario.name,
         description=scenario.description,

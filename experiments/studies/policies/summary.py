@@ -15,6 +15,7 @@ from drlctl.experiments.running.evaluate import EpisodeFailure
 from drlctl.experiments.running.sim_to_live import SimToLive
 from drlctl.experiments.studies.policies.goals import GoalRow
 from drlctl.runtime.errors import InvalidInput
+from drlctl.runtime.messages import Decision
 from drlctl.runtime.storage.files import read_json
 
 SCHEMA = 3
@@ -108,10 +109,25 @@ class HeadToHead(msgspec.Struct, frozen=True, kw_only=True):
     """Share of the requests for which both took the same decision; None without records."""
 
 
+class ServingResult(msgspec.Struct, frozen=True, kw_only=True):
+    """One way to serve the model, with or without drlctl (gains.py)."""
+
+    name: str
+    policy: str
+    """The key of `Summary.policies` that stands for it."""
+    on_time_fraction: float
+    correct_on_time_fraction: float | None
+    """Share of all requests that are both on time and correct; None if that is not known."""
+    pinned: Decision | None
+    """A decision of a rival, which shows the results of its tuning; None for drlctl."""
+
+
 class Summary(msgspec.Struct, frozen=True, kw_only=True):
     """All results of a run."""
 
     schema: int = SCHEMA
+    with_and_without: tuple[ServingResult, ...] = ()
+    """drlctl and its rivals; empty unless the run has both."""
     run: str
     scenario: str
     description: str

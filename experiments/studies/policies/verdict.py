@@ -5,6 +5,7 @@ from __future__ import annotations
 from drlctl.experiments.output.report import Block, Grid, Text
 from drlctl.experiments.results.metrics import COST, KB, P50, P99, PERCENT
 from drlctl.experiments.studies.policies.conclusions import describe_labels, list_disturbances
+from drlctl.experiments.studies.policies.gains import RIVALS
 from drlctl.experiments.studies.policies.summary import PolicySummary, Summary
 
 COLUMN_TITLES = ("on time", "p50 ms", "p99 ms", "accuracy", "kB sent", "cost")
@@ -35,8 +36,10 @@ def make_verdict_blocks(summary: Summary, live: Summary) -> list[Block]:
 
 
 def _make_grid(title: str, summary: Summary) -> Grid:
-    rows = tuple((name, *_format_figures(policy)) for name, policy in summary.policies.items())
-    emphasised = list(summary.policies).index(summary.learned) if summary.learned else None
+    """The policies, without the rivals, which have a table of their own."""
+    names = [name for name in summary.policies if name not in RIVALS]
+    rows = tuple((name, *_format_figures(summary.policies[name])) for name in names)
+    emphasised = names.index(summary.learned) if summary.learned else None
     return Grid(header=(title, *COLUMN_TITLES), rows=rows, emphasised=emphasised)
 
 

@@ -299,9 +299,12 @@ class Dispatcher:
 
         That is usually halfway between its expected response and the last moment at which the
         device could still compute the request itself. It is never for an attempt on the device.
+        A pinned decision has its own timeout.
         """
         if peer is None or attempt.plan.top == DEVICE:
             return math.inf
+        if (pin := attempt.plan.decision.pin) is not None:
+            return max(at_s, request.arrived_at_s + pin.timeout_s) if pin.backup else math.inf
 
         backup_s = self._failover.estimate_backup_s(request, at_s)
         up = peer.connection

@@ -14,8 +14,10 @@ The first response cancels the other attempt. There are a few special cases:
 
 - A request that the policy keeps on the device goes to one server if its computation fails, and if
   its privacy limit allows that.
-- A request that comes with its client's decision gets no further attempt. Neither does the first
-  step of a cascade, which escalates instead, nor an escalation whose first response has been kept.
+- A pinned request gets no further attempt, except the backup that its `Pin` names. A request that
+  comes with its client's decision is always pinned.
+- The first step of a cascade gets none, because it escalates instead. Neither does an escalation
+  whose first response has been kept.
 - A partitioned request that is merely late gets no backup while others pass through the device,
   because that would make several late.
 """
@@ -142,10 +144,11 @@ class Failover:
             at_s: The current time.
         """
         first = tried[0]
-        is_pinned_by_client = request.submit.decision is not None
         has_kept_response = request.first_round is not None
-        if is_pinned_by_client or first.is_first_step or has_kept_response:
+        if first.is_first_step or has_kept_response:
             return []
+        if _is_pinned(request, first.plan.decision):
+            return self._list_pinned_backup(request, tried)
         if _is_local(first) or self._has_failed_on_sick_device(first):
             return self._list_rescues(request, tried)
         if not self._may_fail_over(tried):
@@ -158,6 +161,24 @@ class Failover:
             options += self._list_servers(request, first.plan, tried)
         return options
 
+    def _list_pinned_backup(
+        self, request: DeviceRequest, tried: Sequence[Attempt]
+    ) -> list[Attempt]:
+        """The attempt for the backup that a request's pin names, if the device may start it."""
+        pin = tried[0].plan.decision.pin
+        if pin is None or pin.backup is None or _uses_device(tried):
+            return []
+
+        hosted = request.hosted
+        backup = hosted.manifest.decide_on_device(*pin.backup)
+        is_allowed = hosted.classify(backup) <= self._limiter.find_max_loss(request)
+        if not is_allowed or not self.can_compute(request, backup.variant):
+            return []
+
+        plan = hosted.plan(replace(backup, pin=pin))
+        self._limiter.reserve(request, plan)
+        return [Attempt(request, plan)]
+
     def _may_fail_over(self, tried: Sequence[Attempt]) -> bool:
         """Whether an offloaded request gets any further attempt."""
         errors = [attempt for attempt in tried if _has_error(attempt)]
@@ -169,7 +190,7 @@ class Failover:
 
     def _may_run_backup(self, request: DeviceRequest, tried: Sequence[Attempt]) -> bool:
         """Whether the device may start to compute an offloaded request itself."""
-        if any(_is_local(attempt) or attempt.state in ON_DEVICE for attempt in tried):
+        if _uses_device(tried):
             return False
 
         # A request that is merely late must not hold up other partitioned requests.
@@ -311,7 +332,7 @@ class Failover:
         needs_absent_variant = plan.has_stages[DEVICE] and plan.decision.variant in absent
         if not needs_absent_variant:
             has_server = any(peer.connection.takes_work for peer in self._node.peers.routes)
-            if has_server or self.has_backup(request) or request.submit.decision is not None:
+            if has_server or self.has_backup(request) or _is_pinned(request, plan.decision):
                 return decided
         return self._replace_absent_variant(request, plan.decision, at_s)
 
@@ -320,7 +341,7 @@ class Failover:
     ) -> Attempt | Failed:
         """Offload all stages, or else use a variant that the device holds, or else fail."""
         lack = f"{decision.model}/{decision.variant} does not fit the device's memory"
-        if request.submit.decision is not None:
+        if _is_pinned(request, decision):
             return Failed("bad_input", f"{lack}; choose a decision without stages on the device")
 
         offloads = self._list_whole_offloads(request, decision)
@@ -339,7 +360,7 @@ class Failover:
 
         If there is none, the decided attempt stays, and its failure tells the client why.
         """
-        if request.submit.decision is not None or not needs_worker(decided, DEVICE):
+        if _is_pinned(request, decided.plan.decision) or not needs_worker(decided, DEVICE):
             return decided
         offloads = self._list_whole_offloads(request, decided.plan.decision)
         return min(offloads, key=lambda each: each.route != decided.route, default=decided)
@@ -391,6 +412,16 @@ class Failover:
 
 def _is_local(attempt: Attempt) -> bool:
     return attempt.plan.top == DEVICE
+
+
+def _uses_device(tried: Sequence[Attempt]) -> bool:
+    """Whether the device has tried the request itself, or is working on its part of it."""
+    return any(_is_local(attempt) or attempt.state in ON_DEVICE for attempt in tried)
+
+
+def _is_pinned(request: DeviceRequest, decision: Decision) -> bool:
+    """Whether the device must carry out a decision as it is, even if that fails."""
+    return request.submit.decision is not None or decision.pin is not None
 
 
 def _has_error(attempt: Attempt) -> bool:

@@ -14,6 +14,7 @@ from drlctl.experiments.results.columns import tabulate_arms
 from drlctl.experiments.results.records import Record
 from drlctl.experiments.results.runs import RunFolder
 from drlctl.experiments.studies.policies.figures.data import PlotData
+from drlctl.experiments.studies.policies.figures.gains import draw_gains
 from drlctl.experiments.studies.policies.figures.latency import (
     draw_latency_breakdown,
     draw_latency_cdf,
@@ -27,8 +28,8 @@ from drlctl.runtime.storage.files import read_json
 
 def make_run_plots(
     folder: RunFolder, summary: Summary, live: Summary | None, records: Sequence[Record]
-) -> list[Plot]:
-    """The figures of a run.
+) -> tuple[list[Plot], list[Plot]]:
+    """The figures of a run: that of the comparison with and without drlctl, and the others.
 
     `records` are those of the demo's run `live`, if there is one. Raises InvalidInput for corrupt
     files.
@@ -44,7 +45,17 @@ def make_run_plots(
         traces=traces,
         curve=read_curve(folder.training / CURVE_NAME),
     )
-    return make_plots(data) if traces else []  # simulated runs of version 0.2 have none
+    if not traces:  # simulated runs of version 0.2 have none
+        return [], []
+
+    picture = Plot(
+        name="with-and-without",
+        title="Request by request",
+        caption="The first episode of the first device. All rows had the same requests and links.",
+        draw=partial(draw_gains, data, records),
+        is_wide=True,
+    )
+    return [picture], make_plots(data)
 
 
 def make_plots(data: PlotData) -> list[Plot]:

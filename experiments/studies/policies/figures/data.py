@@ -2,15 +2,21 @@
 
 from __future__ import annotations
 
+import logging
 from collections.abc import Mapping, Sequence
 
 import msgspec
+import numpy as np
 
 from drlctl.agents.training.folder import CurvePoint
 from drlctl.envs.scenario import Scenario
 from drlctl.experiments.output.palette import DASHES, choose_policy_colour
 from drlctl.experiments.studies.policies.summary import Summary
 from drlctl.experiments.studies.policies.traces import PolicyTrace
+from drlctl.runtime.errors import InvalidConfig
+from drlctl.runtime.transport.link_rates import draw_trace
+
+log = logging.getLogger(__name__)
 
 
 class PlotData(msgspec.Struct, frozen=True, kw_only=True):
@@ -21,6 +27,20 @@ class PlotData(msgspec.Struct, frozen=True, kw_only=True):
     traces: Mapping[str, PolicyTrace]
     curve: Sequence[CurvePoint] = ()
     """Evaluations during the training of the learned policy, if the run has them."""
+
+
+def find_uplink_rates(data: PlotData, seed: int) -> np.ndarray | None:
+    """The first device's trace in an episode, as from `draw_trace`; None if its link was real."""
+    topology = data.scenario.topology
+    name, link = topology.get_uplink(
+        topology.list_names("device")[0], topology.list_names("edge")[0]
+    )
+    is_real = not link.emulated or (data.summary.system == "live" and data.summary.nodes)
+    try:
+        return None if is_real else draw_trace(link.rate, seed, name, "up")
+    except InvalidConfig as exc:
+        log.warning("the figure has no bandwidth: %s", exc)
+        return None
 
 
 def choose_colour(data: PlotData, policy: str) -> str:

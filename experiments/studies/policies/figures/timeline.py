@@ -5,7 +5,6 @@ The latencies are drawn against the SLO.
 
 from __future__ import annotations
 
-import logging
 from collections.abc import Callable, Mapping, Sequence
 
 import numpy as np
@@ -13,12 +12,13 @@ import numpy as np
 from drlctl.experiments.output import palette
 from drlctl.experiments.output.style import PAGE_INCHES, Axes, Figure, add_legend_below
 from drlctl.experiments.results.columns import ChosenAction
-from drlctl.experiments.studies.policies.figures.data import PlotData, choose_colour
+from drlctl.experiments.studies.policies.figures.data import (
+    PlotData,
+    choose_colour,
+    find_uplink_rates,
+)
 from drlctl.experiments.studies.policies.traces import TracedRequest
-from drlctl.runtime.errors import InvalidConfig
-from drlctl.runtime.transport.link_rates import GRID_S, draw_trace
-
-log = logging.getLogger(__name__)
+from drlctl.runtime.transport.link_rates import GRID_S
 
 NUM_LOAD_BINS = 24
 LEAST_MBITS = 0.01
@@ -88,17 +88,7 @@ def draw_timeline(data: PlotData) -> Figure:
 
 
 def _draw_bandwidth(axes: Axes, data: PlotData, seed: int, until_s: float) -> None:
-    topology = data.scenario.topology
-    name, link = topology.get_uplink(
-        topology.list_names("device")[0], topology.list_names("edge")[0]
-    )
-    is_real = not link.emulated or (data.summary.system == "live" and data.summary.nodes)
-    try:
-        rates = None if is_real else draw_trace(link.rate, seed, name, "up")
-    except InvalidConfig as exc:
-        log.warning("the timeline has no bandwidth: %s", exc)
-        rates = None
-
+    rates = find_uplink_rates(data, seed)
     if rates is None:
         axes.set_yticks([])
         axes.annotate("not recorded", (0.5, 0.4), xycoords="axes fraction", ha="center")

@@ -1,0 +1,119 @@
+"""The picture of the comparison with and without drlctl: one bar for each request of an episode."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from itertools import groupby
+
+import numpy as np
+
+from drlctl.experiments.output import palette
+from drlctl.experiments.output.style import PAGE_INCHES, Axes, Figure, Patch, add_legend_below
+from drlctl.experiments.results.records import Record
+from drlctl.experiments.studies.policies.figures.data import PlotData, find_uplink_rates
+from drlctl.experiments.studies.policies.gains import DRLCTL, format_shares, name_correct_column
+from drlctl.runtime.transport.link_rates import FLOOR_BYTES_PER_S, GRID_S
+
+EXACT, DEGRADED, MISSED = "#14776f", "#9bd4c9", "#e0603c"
+LEGEND = {
+    EXACT: "on time, full model",
+    DEGRADED: "on time, smaller model or image",
+    MISSED: "late or lost",
+}
+WEAK_SHARE = 0.1
+"""Below this share of its median rate, a link counts as weak."""
+LEAST_NAMED_SHARE = 0.08
+"""A shorter share of the episode has no room for the name of the link's state."""
+COLUMNS_X = (1.07, 1.23)
+"""The centres of the two columns of figures, in widths of the bars' area."""
+HEADER_Y = -0.75
+
+
+def draw_gains(data: PlotData, records: Sequence[Record]) -> Figure | None:
+    """The first device's requests in the first live episode, and the figures of all episodes."""
+    summary = data.summary
+    rows = summary.with_and_without
+    shown = [each for each in records if each.seed == summary.seeds[0] and each.device == 0]
+    if not rows or not shown:
+        return None
+
+    figure = Figure(figsize=(PAGE_INCHES, 1.3 + 0.32 * len(rows)))
+    axes = figure.subplots()
+    for y, row in enumerate(rows):
+        _draw_requests(axes, y, [each for each in shown if each.policy == row.policy])
+        _write_columns(axes, y, format_shares(row), is_bold=row.name == DRLCTL)
+    _write_columns(axes, HEADER_Y, ("on time", name_correct_column(summary)), is_bold=False)
+
+    axes.margins(x=0.005)
+    axes.autoscale_view()
+    axes.set(xlim=axes.get_xlim(), ylim=(len(rows) - 0.5, -1.1), xlabel="arrival time, s")
+    _shade_link(axes, data, until_s=max(each.arrival_s for each in shown))
+
+    labels = axes.set_yticks(range(len(rows)), [row.name for row in rows], fontsize=8)
+    labels[[row.name for row in rows].index(DRLCTL)].label1.set_fontweight("bold")
+    axes.tick_params(axis="y", length=0)
+    axes.spines["left"].set_visible(False)
+    axes.grid(visible=False)
+
+    figure.suptitle(_write_title(data), fontsize=8)
+    add_legend_below(figure, [Patch(color=colour) for colour in LEGEND], list(LEGEND.values()))
+    return figure
+
+
+def _draw_requests(axes: Axes, y: int, records: Sequence[Record]) -> None:
+    """A bar for each request, from its arrival to just before the next one."""
+    if not records:  # the episode has failed
+        return
+    arrivals_s = np.array([record.arrival_s for record in records])
+    mean_gap_s = arrivals_s[-1] / len(records)
+    gaps_s = np.minimum(np.diff(arrivals_s, append=np.inf), mean_gap_s)
+    bars = list(zip(arrivals_s, 0.8 * gaps_s, strict=True))
+    axes.broken_barh(bars, (y - 0.3, 0.6), facecolors=list(map(_choose_colour, records)))
+
+
+def _choose_colour(record: Record) -> str:
+    if record.missed:
+        return MISSED
+    return DEGRADED if record.losses else EXACT
+
+
+def _write_columns(axes: Axes, y: float, texts: Sequence[str], *, is_bold: bool) -> None:
+    for x, text in zip(COLUMNS_X, texts, strict=True):
+        weight = "bold" if is_bold else "normal"
+        transform = axes.get_yaxis_transform()
+        axes.text(x, y, text, transform=transform, ha="center", va="center", weight=weight)
+
+
+def _shade_link(axes: Axes, data: PlotData, until_s: float) -> None:
+    """Shade and name the times in which an emulated uplink is weak or down."""
+    trace = find_uplink_rates(data, data.summary.seeds[0])
+    if trace is None:
+        return
+    rates = np.resize(trace, int(until_s / GRID_S) + 1)
+    is_down = rates <= FLOOR_BYTES_PER_S
+    is_weak = rates < WEAK_SHARE * np.median(rates)
+
+    start_s = 0.0
+    for state, steps in groupby(np.select([is_down, is_weak], ["outage", "weak link"], "")):
+        length_s = GRID_S * len(list(steps))
+        if state:
+            axes.axvspan(start_s, start_s + length_s, color=palette.GRID, linewidth=0, zorder=0)
+        if length_s >= LEAST_NAMED_SHARE * until_s:
+            axes.text(start_s + length_s / 2, HEADER_Y, state, ha="center", va="center")
+        start_s += length_s
+
+
+def _write_title(data: PlotData) -> str:
+    scenario = data.scenario
+    num_episodes = len(data.summary.seeds)
+    title = (
+        f"{scenario.model} on live nodes. Each bar is one request, with an SLO of"
+        f" {1e3 * scenario.workload.deadline_s:g} ms."
+    )
+    if num_episodes > 1:
+        title += f" The percentages cover {num_episodes} episodes."
+    if data.summary.emulation:
+        title += "\nSpeeds or links are emulated."
+    if scenario.topology.stretch != 1:
+        title += f" All times, including the SLO, are stretched by {scenario.topology.stretch:g}."
+    return title
