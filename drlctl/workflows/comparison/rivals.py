@@ -5,7 +5,7 @@ edge-only           the full model on a server, like cloud-only
 small-model         a cheaper variant or exit on the device
 timeout-fallback    the server, and after a failure or a timeout a model on the device
 
-Their server, model and timeout are those that cost least in simulated episodes of the scenario.
+Their server, model and timeout are those with the best `score_rival` in simulated episodes.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ from drlctl.agents.heuristics.queue_price import QueuePrice
 from drlctl.agents.heuristics.selection import Static, is_plain
 from drlctl.envs.cost.model import CostModel, build_cost_model
 from drlctl.envs.scenario import Scenario
-from drlctl.experiments.studies.policies.gains import SMALL_MODEL, TIMEOUT_FALLBACK
+from drlctl.experiments.studies.policies.gains import SMALL_MODEL, TIMEOUT_FALLBACK, score_rival
 from drlctl.experiments.studies.policies.simulated import choose_simulator, simulate
 from drlctl.runtime.errors import InvalidDecision
 from drlctl.runtime.messages import Decision, Pin
@@ -78,7 +78,7 @@ class Rivals:
             pin = Pin(backup=(backup.variant, backup.exit), timeout_s=round(share * slack_s, 3))
             return Static(TIMEOUT_FALLBACK, replace(offload, pin=pin))
 
-        backup = min(self._backups_s, key=lambda each: self._score(make(each, TIMEOUT_SHARES[0])))
+        backup = max(self._backups_s, key=lambda each: self._score(make(each, TIMEOUT_SHARES[0])))
         return self._choose([make(backup, share) for share in TIMEOUT_SHARES])
 
     @cached_property
@@ -91,15 +91,15 @@ class Rivals:
         return self._choose(servers) if servers else None
 
     def _choose(self, policies: Sequence[Static]) -> Static:
-        return policies[0] if len(policies) == 1 else min(policies, key=self._score)
+        return policies[0] if len(policies) == 1 else max(policies, key=self._score)
 
     def _score(self, policy: Static) -> float:
-        """A policy's mean cost in the episodes of the tuning."""
+        """A policy's score in the episodes of the tuning."""
         seeds = TUNING_SEEDS[choose_simulator(self._scenario, [policy])]
         seeds = seeds[: self._scenario.scale_episodes(len(seeds))]
         unused_fallback = QueuePrice(self._all_decisions.restrict(policy.decisions))
         simulated = simulate(self._scenario, self._profile, {"": [policy]}, seeds, unused_fallback)
-        return float(simulated.results[""].get_known("cost").mean())
+        return score_rival(simulated.results[""])
 
 
 TUNED_RIVALS: dict[str, Callable[[Rivals], Static]] = {

@@ -26,7 +26,7 @@ ROWS = {
     "small model only": (SMALL_MODEL,),
     "hand-written fallback": (TIMEOUT_FALLBACK,),
 }
-"""Row -> the rivals that may stand for it. Of several, the cheapest counts."""
+"""Row -> the rivals that may stand for it. Of several, the one with the best score counts."""
 RIVALS = frozenset(name for names in ROWS.values() for name in names)
 
 
@@ -36,28 +36,38 @@ def compare_with_rivals(
     """The rows whose policies have results; none unless they are drlctl's and at least one more."""
     rows = []
     for title, names in (ROWS | {DRLCTL: (learned or PRETRAINED,)}).items():
-        costs = {name: results[name].get_known("cost").mean() for name in names if name in results}
-        if costs:
-            policy = min(costs, key=costs.__getitem__)
+        if present := [name for name in names if name in results]:
+            policy = max(present, key=lambda name: score_rival(results[name]))
             rows.append(_summarise_row(title, policy, results[policy]))
 
     has_drlctl = any(row.name == DRLCTL for row in rows)
     return tuple(rows) if has_drlctl and len(rows) > 1 else ()
 
 
-def _summarise_row(title: str, policy: str, arm: Results) -> ServingResult:
+def score_rival(arm: Results) -> float:
+    """The sum of a policy's two shares in the table, for which the rivals are tuned."""
+    on_time, correct_on_time = _measure_shares(arm)
+    return on_time + (correct_on_time or 0.0)
+
+
+def _measure_shares(arm: Results) -> tuple[float, float | None]:
+    """The shares of all requests that are on time, and that are also correct if that is known."""
     is_on_time = arm.columns["miss"] == 0
     num_requests = len(arm.get_known("cost"))
-    goodput = None
-    if compute_accuracy(arm) is not None:
-        goodput = float(np.sum(is_on_time & (arm.columns["right"] == 1)) / num_requests)
+    on_time = float(is_on_time.sum() / num_requests)
+    if compute_accuracy(arm) is None:
+        return on_time, None
+    return on_time, float(np.sum(is_on_time & (arm.columns["right"] == 1)) / num_requests)
 
+
+def _summarise_row(title: str, policy: str, arm: Results) -> ServingResult:
+    on_time, correct_on_time = _measure_shares(arm)
     decisions = (action.decision for action in arm.first_actions.values())
     return ServingResult(
         name=title,
         policy=policy,
-        on_time_fraction=float(is_on_time.sum() / num_requests),
-        correct_on_time_fraction=goodput,
+        on_time_fraction=on_time,
+        correct_on_time_fraction=correct_on_time,
         pinned=next((decision for decision in decisions if decision.pin is not None), None),
     )
 
@@ -102,13 +112,13 @@ def report_gains(summary: Summary) -> list[Block]:
 
 
 def _describe_policy(row: ServingResult) -> str:
-    """The name of a row's policy, with the results of its tuning."""
+    """The name of a row's policy, or else the results of its tuning."""
     decision = row.pinned
     if decision is None or decision.pin is None:
         return row.policy
     if decision.pin.backup is not None:
         variant, exit = decision.pin.backup
-        return f"{row.policy}: {variant} x{exit} after {MS.write(decision.pin.timeout_s)} ms"
+        return f"{variant} x{exit} after {MS.write(decision.pin.timeout_s)} ms"
     if row.policy == SMALL_MODEL:
-        return f"{row.policy}: {decision.variant} x{decision.exit}"
+        return f"{decision.variant} x{decision.exit}"
     return row.policy

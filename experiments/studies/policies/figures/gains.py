@@ -24,8 +24,8 @@ WEAK_SHARE = 0.1
 """Below this share of its median rate, a link counts as weak."""
 LEAST_NAMED_SHARE = 0.08
 """A shorter share of the episode has no room for the name of the link's state."""
-COLUMNS_X = (1.07, 1.23)
-"""The centres of the two columns of figures, in widths of the bars' area."""
+COLUMNS_X = (0.18, 0.7)
+"""The centres of the two columns of percentages, in widths of their area."""
 HEADER_Y = -0.75
 
 
@@ -38,11 +38,12 @@ def draw_gains(data: PlotData, records: Sequence[Record]) -> Figure | None:
         return None
 
     figure = Figure(figsize=(PAGE_INCHES, 1.3 + 0.32 * len(rows)))
-    axes = figure.subplots()
+    axes, columns = figure.subplots(1, 2, sharey=True, width_ratios=(3.3, 1))
+    columns.set_axis_off()
     for y, row in enumerate(rows):
         _draw_requests(axes, y, [each for each in shown if each.policy == row.policy])
-        _write_columns(axes, y, format_shares(row), is_bold=row.name == DRLCTL)
-    _write_columns(axes, HEADER_Y, ("on time", name_correct_column(summary)), is_bold=False)
+        _write_columns(columns, y, format_shares(row), is_bold=row.name == DRLCTL)
+    _write_columns(columns, HEADER_Y, ("on time", name_correct_column(summary)), is_bold=False)
 
     axes.margins(x=0.005)
     axes.autoscale_view()
@@ -78,10 +79,9 @@ def _choose_colour(record: Record) -> str:
 
 
 def _write_columns(axes: Axes, y: float, texts: Sequence[str], *, is_bold: bool) -> None:
+    weight = "bold" if is_bold else "normal"
     for x, text in zip(COLUMNS_X, texts, strict=True):
-        weight = "bold" if is_bold else "normal"
-        transform = axes.get_yaxis_transform()
-        axes.text(x, y, text, transform=transform, ha="center", va="center", weight=weight)
+        axes.text(x, y, text, ha="center", va="center", weight=weight)
 
 
 def _shade_link(axes: Axes, data: PlotData, until_s: float) -> None:
