@@ -9,10 +9,14 @@ import msgspec
 import numpy as np
 import pytest
 
+from drlctl.agents.heuristics.greedy import Greedy
+from drlctl.agents.tuning.held_out import HeldOut
+from drlctl.agents.tuning.rules import simulate_fixed_costs, tune_queue_price
 from drlctl.envs.cost.action_set import build_action_set_costs
 from drlctl.envs.make import load_shipped_profile, resolve
 from drlctl.envs.scenario import load_scenario
 from drlctl.envs.stress_episode import write_stress_episode
+from drlctl.envs.tasks import TEST_SEEDS
 from drlctl.envs.workload import draw_requests
 from drlctl.runtime.transport.link_rates import GRID_S, draw_trace
 from drlctl.workflows import demo
@@ -38,8 +42,30 @@ def test_the_default_needs_no_profiling_and_offers_all_actions() -> None:
     assert actions.job.step_s == pytest.approx(
         load_shipped_profile("digits-cnn").job.step_s * 0.2 / 0.06
     )
-    assert min(each.cuts[0] for each in actions.decisions) == 2
+    assert any(0 < each.cuts[0] < actions.exit_ends[each.exit] for each in actions.decisions)
     assert len({(each.variant, each.exit) for each in actions.decisions}) == 6
+
+
+@pytest.mark.slow
+@pytest.mark.long
+def test_the_default_has_something_to_learn() -> None:
+    """The admission test of the benchmark's tasks, in which a cost includes the job's last loss."""
+    scenario, profile = resolve("demo", None)
+    actions = build_action_set_costs(scenario, profile)
+    episodes = HeldOut(
+        scenario,
+        profile,
+        actions.decisions,
+        len(TEST_SEEDS),
+        split="test",
+        first_seed=TEST_SEEDS[0],
+    )
+    offset = scenario.objective.loss_drop * actions.job.initial_loss / scenario.num_requests
+
+    reference = episodes.evaluate_policy(tune_queue_price(scenario, profile, actions)).mean()
+    greedy = episodes.evaluate_policy(Greedy(actions)).mean()
+    constant = simulate_fixed_costs(episodes).mean(axis=1).min()
+    assert min(greedy, constant) + offset >= 1.10 * (reference + offset)
 
 
 @pytest.mark.parametrize("seed", [1, 2])

@@ -137,17 +137,20 @@ def test_the_demo(scenario_path: Path, tmp_path: Path) -> None:
     assert all(f"[{number}/5]" in done.stderr for number in range(1, 6))
     simulated = result["summary"]
     live = result["live"]
-    assert (simulated["simulator"], len(simulated["policies"])) == ("compiled", 6)
+    assert (simulated["simulator"], len(simulated["policies"])) == ("compiled", 5)
     cheapest = [name for name in simulated["policies"] if name != "learned"][:1]
+    compared = {row["policy"] for row in live["with_and_without"]}
+    assert {"learned", "device-only", "small-model", "timeout-fallback"} < compared
     assert (
         live["policies"].keys()
         == live["sim_to_live"]["cost_simulated"].keys()
-        == {"learned", *cheapest}
+        == {*compared, *cheapest}
     )
     assert live["policies"]["learned"]["decided_by"] == {"policy": 15}
     assert live["failures"] == []
     assert load_scenario(f"{result['run']}/live/scenario.toml").workload.arrivals, (
         "a replay needs no --allow"
     )
-    assert "LIVE, 1 episode" in Path(result["report"]).read_text(encoding="utf-8")
+    page = Path(result["report"]).read_text(encoding="utf-8")
+    assert page.index("server only") < page.index("Request by request") < page.index("Timeline")
     assert (Path(result["bundle"]) / "manifest.json").is_file()

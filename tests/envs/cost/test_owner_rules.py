@@ -41,10 +41,11 @@ DEGRADES = 'lossy.under_pressure=["all"]'
 
 @pytest.fixture(scope="module")
 def idle() -> ProfiledScenario:
-    """`demo` with so much time that degradation is never necessary."""
-    return resolve(
-        load_scenario("demo", settings=["workload.num_requests=12", "workload.deadline_s=5"]), None
-    )
+    """A privacy limit, and so much time that degradation is never necessary."""
+    rules = [DEGRADES, 'lossy.always=["exits"]', "workload.max_similarity=0.98"]
+    load = ["workload.num_requests=12", "workload.deadline_s=5", "workload.rate_per_s=4"]
+    link = "topology.uplink.rate.median_bytes_per_s=1_250_000"
+    return resolve(load_scenario("demo", settings=[*rules, *load, link]), None)
 
 
 def observe(pair: ProfiledScenario) -> Observation:

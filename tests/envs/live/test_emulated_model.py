@@ -57,7 +57,9 @@ def test_nodes_allow_the_actions_of_a_shipped_profile(
 
 
 def test_only_an_experiment_takes_privacy_measurements_from_the_profile(digits_model: Path) -> None:
-    scenario, profile = resolve("demo", None)
+    scenario, profile = resolve(
+        load_scenario("demo", settings=["workload.max_similarity=0.98"]), None
+    )
     (manifest,) = map(load_manifest, ensure_emulated_models(scenario, profile))
     assert (
         manifest.variants["int8"].reconstruction_ssim

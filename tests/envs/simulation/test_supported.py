@@ -118,10 +118,10 @@ def test_modelled_keys_are_not_named(changes: dict[str, Any]) -> None:
     assert describe_training_gaps(scenario) == []
 
 
-@pytest.mark.parametrize("name", sorted({*list_shipped_scenarios()} - {"demo"}))
+@pytest.mark.parametrize("name", sorted({*list_shipped_scenarios()} - {"camera"}))
 def test_shipped_scenarios_are_modelled(name: str) -> None:
     """The simulators model everything in the shipped scenarios.
 
-    Only the audits of `demo` are not.
+    Only the audits of `camera` are not.
     """
     assert describe_training_gaps(load_scenario(name)) == []

@@ -21,22 +21,16 @@ def test_a_slow_model_gets_a_short_evaluation_unless_the_user_chooses(tmp_path: 
     given, profile = resolve("congested", None)
     path = tmp_path / "slow.json"
     save_profile(replace(profile, model="slow", host_full_model_s=0.05), path)
-    (short, _), names = plan_live(given, "", path, [], seeds=(), num_requests=None)
-    assert "3 policies x 3 seeds x 42 requests take about 3 min" in describe_duration(
-        short, len(names)
-    )
-    (chosen, _), names = plan_live(given, "", path, ["greedy"], seeds=(7,), num_requests=500)
-    assert (names, chosen.evaluation.seeds, chosen.evaluation.num_requests) == (
-        ["greedy"],
-        (7,),
-        500,
-    )
+    short, _ = plan_live(given, "", path, seeds=(), num_requests=None)
+    assert "3 policies x 3 seeds x 42 requests take about 3 min" in describe_duration(short, 3)
+    chosen, _ = plan_live(given, "", path, seeds=(7,), num_requests=500)
+    assert (chosen.evaluation.seeds, chosen.evaluation.num_requests) == ((7,), 500)
     for scenario, file in (
         (given, None),
         (load_scenario("congested", settings=["evaluation.num_requests=99"]), path),
     ):
         assert (
-            plan_live(scenario, "", file, [], seeds=(), num_requests=None)[0].scenario.evaluation
+            plan_live(scenario, "", file, seeds=(), num_requests=None).scenario.evaluation
             == scenario.evaluation
         )
 

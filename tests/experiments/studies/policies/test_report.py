@@ -195,7 +195,7 @@ def test_the_traced_figure_is_the_one_shown(reported: RunFolder) -> None:
 @pytest.mark.long
 def test_a_report_can_be_made_again(reported: RunFolder, tmp_path: Path) -> None:
     """The same files give the same bytes."""
-    timeline, *_ = make_run_plots(
+    _, (timeline, *_) = make_run_plots(
         reported, load_summary(reported.summary), None, read_records(reported.records)
     )
     write_figure(tmp_path / "timeline", timeline.draw)

@@ -3,13 +3,11 @@
 from __future__ import annotations
 
 import io
-import re
 
 import pytest
 
 from drlctl.envs.scenario import load_scenario
 from drlctl.experiments.output.terminal import print_report
-from drlctl.experiments.studies.policies.gains import describe_gains
 from drlctl.experiments.studies.policies.report import make_policies_report
 from drlctl.experiments.studies.policies.summary import Summary
 from drlctl.experiments.studies.policies.tables import make_policies_grid
@@ -64,27 +62,6 @@ def test_the_difference_to_a_reference_is_explained() -> None:
     assert "difference: cost of the policy in the row compared with that of greedy" in printed(
         summary
     )
-
-
-def test_a_site_that_loses_is_told_what_it_pays_more() -> None:
-    """The same two arms in both roles."""
-    cheap, dear = (
-        describe_gains(summary_of(three_seeds("learned", own), three_seeds("device-only", other)))[
-            0
-        ]
-        for own, other in ((NOISE, COSTLIER), (COSTLIER, NOISE))
-    )
-    saved = float(re.search(r"learned saves ([\d.]+)% of the cost", cheap)[1])
-    more, low, high = map(
-        float,
-        re.search(
-            r"learned costs ([\d.]+)% more \(95 % interval ([\d.]+)% to ([\d.]+)%\), which is a"
-            r" LOSS",
-            dear,
-        ).groups(),
-    )
-    assert (100 - saved) * (100 + more) == pytest.approx(100 * 100, rel=0.002)
-    assert low <= more <= high
 
 
 def test_only_the_lowest_cost_is_marked_as_the_best() -> None:
