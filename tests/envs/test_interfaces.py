@@ -33,7 +33,14 @@ pytestmark = pytest.mark.slow
 NUM_REQUESTS = 40
 SEED = 5
 DEMO = drlctl.load_scenario(
-    "demo", settings=[f"workload.num_requests={NUM_REQUESTS}", "workload.burst_rate_per_s=4"]
+    "demo",
+    settings=[
+        f"workload.num_requests={NUM_REQUESTS}",
+        "workload.rate_per_s=4",
+        "workload.burst_rate_per_s=4",
+        "topology.uplink.rate.median_bytes_per_s=1_250_000",
+        'lossy={always=["exits"], under_pressure=["all"]}',
+    ],
 )
 """It has a training job, and forbids int8 most of the time."""
 ACTION = np.array([20, 0])

@@ -263,7 +263,7 @@ def test_batches_are_decided_like_single_requests(name: str) -> None:
     chosen = policy.choose(RawState.from_observations(observations))
     policy.reset(0)
     assert [policy.decisions[index] for index in chosen] == [
-        policy.decide(observation) for observation in observations
+        policy.decide(observation).to_candidate() for observation in observations
     ]
 
 

@@ -199,6 +199,8 @@ def test_an_agent_unlearns_a_poor_rule(algo: Algorithm, monkeypatch: pytest.Monk
     settings = [
         "objective.loss_drop=1000",
         "workload.num_requests=40",
+        "workload.rate_per_s=4",
+        "workload.calm_s=8",
         "topology.uplink.rate={kind='constant', bytes_per_s=1e5}",
     ]
     pair = resolve(load_scenario("demo", settings=[*settings, "workload.burst_rate_per_s=4"]), None)

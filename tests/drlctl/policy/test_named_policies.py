@@ -193,8 +193,13 @@ def test_an_evaluated_class_falls_back_as_a_released_one_does(target: str) -> No
 
 
 def test_a_choice_that_needs_an_absent_tier_is_not_sent() -> None:
+    """Only a pinned one is, because it stands for serving without drlctl."""
     policy = load("cloud-only")
     seen = make_observation(model=MANIFEST.model, cloud__reachable=False)
+    assert policy.decide(seen).reason == "policy"
+
+    static = policy._named_policy._policy.inner
+    static.decision = static.decision.to_candidate()
     assert policy.decide(seen).reason == "bad_decision"
 
 

@@ -30,7 +30,7 @@ from drlctl.agents.learned.bundle import Bundle
 from drlctl.controller.candidate import LoadedRelease
 from drlctl.envs.cost.action_set import build_action_set_costs
 from drlctl.envs.make import resolve
-from drlctl.envs.scenario import Scenario, list_shipped_scenarios, load_scenario
+from drlctl.envs.scenario import SCENARIO_DIR, Scenario, list_shipped_scenarios, load_scenario
 from drlctl.experiments.studies.fit.run import TrainedVersion
 from drlctl.operate.founding import plan_release, prepare_site, read_change
 from drlctl.operate.joined_node import SiteConfigurator, make_node_config
@@ -191,8 +191,9 @@ def release_fitted(site: Path, model_dir: Path) -> None:
 
 @pytest.mark.parametrize("name", list_shipped_scenarios())
 def test_a_shipped_scenario_reaches_the_nodes_and_prints_as_the_same_scenario(
-    name: str, tmp_path: Path
+    name: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
+    monkeypatch.setenv("DRLCTL_ALLOW", str(SCENARIO_DIR / "camera-link.jsonl"))
     scenario = load_scenario(name)
     text = change_site_config("", scenario, [])
     (tmp_path / "site.toml").write_text(text)

@@ -156,7 +156,9 @@ def load_with_degradation(name: str) -> ProfiledScenario:
 
     It has no job, real link or model that would need a live measurement.
     """
-    scenario = load_scenario(name, settings=[DEGRADES, "workload.num_requests=150"])
+    scenario = load_scenario(
+        name, settings=[DEGRADES, "lossy.always=[]", "workload.num_requests=150"]
+    )
     model = "grocery" if scenario.model == "grocery" else "digits-cnn"
     profile = load_shipped_profile(model)
     emulated = draw_episode_scenario(

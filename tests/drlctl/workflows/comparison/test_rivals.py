@@ -14,17 +14,16 @@ from drlctl.envs.make import resolve
 from drlctl.envs.pairing import ProfiledScenario
 from drlctl.envs.scenario import load_scenario
 from drlctl.envs.simulation.event_driven.system import EventSystem
+from drlctl.envs.simulation.manifests import build_tier_manifests
 from drlctl.experiments.results.columns import Results
 from drlctl.experiments.running.rollout import run_episode
 from drlctl.experiments.studies.policies.simulated import simulate
-from drlctl.policy.named_policies import NamedPolicy
 from drlctl.runtime.errors import InvalidDecision
 from drlctl.runtime.host.progress import ignore_progress
 from drlctl.runtime.messages import Decision, Pin
 from drlctl.workflows.comparison.rivals import Rivals, list_rivals
 from drlctl.workflows.comparison.simulation import evaluate_simulated
 from tests.support.envs.event_driven import DEVICE_ONLY, EDGE_ONLY, outcomes_with
-from tests.support.envs.profiles import make_observation
 
 pytestmark = pytest.mark.slow
 
@@ -76,11 +75,10 @@ def test_a_policy_gets_no_failover_for_its_pin_and_no_forbidden_backup() -> None
         assert not any(outcome.losses for outcome in outcomes)
 
 
-def test_a_released_edge_only_is_not_replaced_in_an_outage() -> None:
-    scenario, profile = load_camera()
-    decisions = build_cost_model(profile, scenario)
-    policy = NamedPolicy("edge-only", decisions, decisions)
-    assert policy.decide(make_observation(edge__reachable=False), {}).pin == Pin()
+def test_a_backup_that_the_model_lacks_is_refused() -> None:
+    manifest = build_tier_manifests(load_camera().profile, "test")["device"]
+    with pytest.raises(InvalidDecision, match="exit 9"):
+        manifest.check(replace(EDGE_ONLY, pin=Pin(backup=("int8", 9))))
 
 
 def test_a_small_model_alone_is_not_replaced_for_needless_degradation() -> None:
