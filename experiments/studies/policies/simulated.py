@@ -51,7 +51,7 @@ from drlctl.experiments.running.rollout import (
 from drlctl.experiments.studies.policies.summary import CLAIRVOYANT, Simulator
 from drlctl.runtime.core.placement import describe_placement
 from drlctl.runtime.host.progress import Progress, divide_progress, ignore_progress
-from drlctl.runtime.messages import Decision, Observation, TauSpec
+from drlctl.runtime.messages import Decision, Observation, Pin, TauSpec
 from drlctl.runtime.profiling.profile import Profile
 
 logger = logging.getLogger(__name__)
@@ -235,16 +235,13 @@ def _run_together(
     # and `rule` decides them.
     decider, tau, rule = unpack_policy(evaluated)
     policy = cast(BatchPolicy, decider)
-    pinned = find_pinned_decision(policy)
-    pin = None if pinned is None else pinned.pin
-    # Like a client's own decision, a pinned one is never replaced.
-    rules = build_owner_rules(scenario, profile, policy.decisions) if pinned is None else None
+    decisions, enforce, pin = _find_choices(scenario, profile, policy)
     sim = VectorSim(
         scenario,
         profile,
         len(seeds),
         split=SPLIT,
-        decisions=policy.decisions if rules is None else rules.choices.decisions,
+        decisions=decisions,
         pool_size=len(seeds),
         pin=pin,
     )
@@ -269,7 +266,7 @@ def _run_together(
         if number % STEPS_PER_REPORT == 0:
             progress(f"compiled simulator: {evaluated.name}", number / sim.num_requests)
         chosen = policy.choose(raw)
-        actions = chosen if rules is None else rules.enforce(raw, chosen)
+        actions = enforce(raw, chosen)
         columns["arrival_s"][0, episodes, sim.request_ids] = sim.arrival_s
         columns["replaced"][0, episodes, sim.request_ids] = actions != chosen
 
@@ -296,6 +293,23 @@ def _run_together(
         columns[name_term_column(TRAINING_TERM)][:] = job_cost
         columns["cost"] += job_cost
     return Results(seeds=tuple(seeds), columns=dict(columns), first_actions=first_actions)
+
+
+class _Choices(NamedTuple):
+    """The decisions that may be carried out for a policy in the compiled simulator."""
+
+    decisions: tuple[Decision, ...]
+    enforce: Callable[[RawState, NDArray[np.int64]], NDArray[np.int64]]
+    """Replaces the chosen decisions that the owner's rules forbid."""
+    pin: Pin | None = None
+
+
+def _find_choices(scenario: Scenario, profile: Profile, policy: BatchPolicy) -> _Choices:
+    """A policy's choices. Like a client's own decision, a pinned one is never replaced."""
+    if (pinned := find_pinned_decision(policy)) is not None:
+        return _Choices(policy.decisions, lambda _, chosen: chosen, pinned.pin)
+    rules = build_owner_rules(scenario, profile, policy.decisions)
+    return _Choices(rules.choices.decisions, rules.enforce)
 
 
 def _find_own_tau_rule(policy: BatchPolicy, tau: TauSpec | None) -> TauRule | None:
