@@ -5,20 +5,21 @@ edge-only           the full model on a server, like cloud-only
 small-model         a cheaper variant or exit on the device
 timeout-fallback    the server, and after a failure or a timeout a model on the device
 
-Their server, model and timeout are those with the best `score_rival` in simulated episodes.
+Their server, image format, model and timeout are those with the best `score_rival` in simulated
+episodes.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 from contextlib import suppress
-from functools import cached_property
+from functools import cached_property, partial
 
 from msgspec.structs import replace
 
 from drlctl.agents.heuristics.one_tier import make_one_tier
 from drlctl.agents.heuristics.queue_price import QueuePrice
-from drlctl.agents.heuristics.selection import Static, is_plain
+from drlctl.agents.heuristics.selection import Server, Static, is_plain, list_accurate_formats
 from drlctl.envs.cost.model import CostModel, build_cost_model
 from drlctl.envs.scenario import Scenario
 from drlctl.experiments.studies.policies.gains import SMALL_MODEL, TIMEOUT_FALLBACK, score_rival
@@ -55,6 +56,16 @@ class Rivals:
             names += [self._server.name, TIMEOUT_FALLBACK]
         return names
 
+    def make_server_only(self, server: Server) -> Static:
+        """The full model on a server, with the best image format that keeps its accuracy.
+
+        Raises InvalidDecision if that is not allowed.
+        """
+        usual = make_one_tier(self._all_decisions, server)
+        plain = replace(usual.decisions[0], codec="identity")
+        formats = list_accurate_formats(self._all_decisions, plain)
+        return self._choose([Static(usual.name, replace(each, pin=Pin())) for each in formats])
+
     def make_small_model(self) -> Static:
         """The best cheaper model on the device. Raises InvalidDecision if none is allowed."""
         if not self._small:
@@ -85,9 +96,9 @@ class Rivals:
     def _server(self) -> Static | None:
         """The better one of edge-only and cloud-only; None if the scenario allows neither."""
         servers = []
-        for tier in ("edge", "cloud") if self._profile.has_cloud else ("edge",):
+        for server in ("edge", "cloud") if self._profile.has_cloud else ("edge",):
             with suppress(InvalidDecision):  # for privacy, or because the profile lacks its times
-                servers.append(make_one_tier(self._all_decisions, tier))
+                servers.append(self.make_server_only(server))
         return self._choose(servers) if servers else None
 
     def _choose(self, policies: Sequence[Static]) -> Static:
@@ -103,6 +114,8 @@ class Rivals:
 
 
 TUNED_RIVALS: dict[str, Callable[[Rivals], Static]] = {
+    "edge-only": partial(Rivals.make_server_only, server="edge"),
+    "cloud-only": partial(Rivals.make_server_only, server="cloud"),
     SMALL_MODEL: Rivals.make_small_model,
     TIMEOUT_FALLBACK: Rivals.make_timeout_fallback,
 }

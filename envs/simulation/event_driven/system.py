@@ -93,7 +93,11 @@ class EventSystem:
         sets the training job's tau.
         """
         valid = {request_id: self._validate(decision) for request_id, decision in decisions.items()}
-        episode = EventEpisode(self._constants, seed, tau)
+        # One pinned decision for all requests has come with them, so no device has asked for it.
+        first, *others = set(valid.values()) or [None]
+        pinned = first if first is not None and first.pin is not None and not others else None
+
+        episode = EventEpisode(self._constants, seed, tau, pinned)
         for observation in iter(episode.take_next_observation, None):
             request_id = observation.request_id
             if request_id in valid:

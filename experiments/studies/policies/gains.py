@@ -121,4 +121,4 @@ def _describe_policy(row: ServingResult) -> str:
         return f"{variant} x{exit} after {MS.write(decision.pin.timeout_s)} ms"
     if row.policy == SMALL_MODEL:
         return f"{decision.variant} x{decision.exit}"
-    return row.policy
+    return row.policy if decision.codec == "identity" else f"{row.policy}, {decision.codec}"

@@ -112,8 +112,12 @@ def _write_title(data: PlotData) -> str:
     )
     if num_episodes > 1:
         title += f" The percentages cover {num_episodes} episodes."
+
+    conditions = []
     if data.summary.emulation:
-        title += "\nSpeeds or links are emulated."
+        conditions.append("Speeds or links are emulated.")
     if scenario.topology.stretch != 1:
-        title += f" All times, including the SLO, are stretched by {scenario.topology.stretch:g}."
-    return title
+        conditions.append(f"All times are stretched by {scenario.topology.stretch:g}.")
+    if data.summary.is_unlabelled:
+        conditions.append("Agreeing means predicting the same as the full model.")
+    return f"{title}\n{' '.join(conditions)}".strip()

@@ -103,6 +103,12 @@ def test_the_tuned_rivals_are_on_time_and_open_the_results(tmp_path: Path) -> No
     assert fallback.pinned.pin.backup is not None
 
 
+def test_the_server_gets_compressed_images_if_the_link_needs_that() -> None:
+    scenario, profile = resolve("demo", None)
+    rivals = Rivals(scenario, profile, build_cost_model(profile, scenario))
+    assert rivals.make_server_only("edge").decision.codec != "identity"
+
+
 def test_rivals_that_the_scenario_forbids_are_left_out() -> None:
     scenario, profile = load_camera(EXACT)
     assert list_rivals(scenario, profile)[::2] == ["device-only", "timeout-fallback"]

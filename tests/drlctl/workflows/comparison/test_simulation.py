@@ -355,7 +355,8 @@ def test_it_prints_all_heuristics_in_all_scenarios(run_here: RunHere, tmp_path: 
     assert done.returncode == 0, done.stderr
     summaries = json.loads(done.stdout)
     assert [summary["scenario"] for summary in summaries] == ["congested", "calm"]
-    fast = {*HEURISTICS, *TUNED} - {"linucb", "mu-linucb"}
+    fast = {*HEURISTICS, *TUNED, "small-model", "timeout-fallback"} - {"linucb", "mu-linucb"}
+    assert all(len(summary["with_and_without"]) == 5 for summary in summaries)
     assert all(summary["policies"].keys() == fast for summary in summaries)
     many = tmp_path / "runs" / "many"
     assert {path.name for path in many.iterdir()} == {

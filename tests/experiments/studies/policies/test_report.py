@@ -114,12 +114,12 @@ def test_the_page_fetches_and_runs_nothing(reported: RunFolder) -> None:
 @pytest.mark.long
 def test_every_figure_has_files_for_screens_and_papers(reported: RunFolder) -> None:
     """PNG, PDF and SVG, one or two columns wide, with embedded fonts; the PNG is in the page."""
-    names = {"timeline", "learning", "latency", "breakdown"}
+    names = {"with-and-without", "timeline", "learning", "latency", "breakdown"}
     assert {path.name for path in reported.plots.iterdir()} == {
         f"{name}.{kind}" for name in names for kind in ("png", "pdf", "svg")
     }
     for name in names:
-        inches = PAGE_INCHES if name == "timeline" else COLUMN_INCHES
+        inches = PAGE_INCHES if name in ("with-and-without", "timeline") else COLUMN_INCHES
         with Image.open(reported.plots / f"{name}.png") as image:
             assert image.width == round(inches * PNG_DOTS_PER_INCH)
         pdf = (reported.plots / f"{name}.pdf").read_bytes()

@@ -80,7 +80,7 @@ def test_every_heuristic_plays_every_request(results: tuple[Summary, list[Record
     assert all(
         record.predicted_latency_s is not None
         for record in decided
-        if record.decided_by != "fallback"
+        if record.decided_by not in ("fallback", "client")
     )
 
 
