@@ -167,12 +167,12 @@ def test_train_release_and_evaluate(
     assert "the simulator was off by" in report
     assert "EMULATED" not in report
     records = read_records(tmp_path / "runs/it/records.jsonl")
-    assert len({(one.policy, one.seed, one.device) for one in records}) * 10 == len(records) == 240
+    assert len({(one.policy, one.seed, one.device) for one in records}) * 10 == len(records) == 200
     on_server = [one for one in records if one.policy in ("edge-only", "cloud-only")]
     assert {(one.link_bytes[0] > 0, one.decided_by) for one in on_server} == {(True, "client")}
     assert {one.link_bytes[0] for one in records if one.policy == "device-only"} == {0}
     assert {(one.decision.variant, one.decision.exit) for one in records if one.decision} == {
         ("fp32", 2)
     }, "no loss is allowed"
-    assert sum(bool(one.correct) for one in records) > 180, "each input has its own label"
+    assert sum(bool(one.correct) for one in records) > 150, "each input has its own label"
     until(lambda: count_recorded(site) == [60, 60 + application.result()])

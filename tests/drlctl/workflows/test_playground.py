@@ -127,7 +127,7 @@ def test_the_timeline_follows_the_controls_on_real_links_and_under_a_traffic_bud
         wait_for("edge", 1, 25_000)
         tab.wait_for_selector("#emulated:text('emulated')")
         tab.click("#controls :text-is('Cut')")
-        until(lambda: running.read_snapshot()["points"][-1]["uplink_bytes_per_s"] == 0, 90)
+        wait_for("edge", 0, 0)  # edge-only gets no failover
         tab.reload()
         tab.wait_for_selector("[aria-pressed=true]:text-is('Cut')")
         tab.wait_for_selector("#bandwidth .figure:has-text('down')")

@@ -368,5 +368,7 @@ def test_it_prints_all_heuristics_in_all_scenarios(run_here: RunHere, tmp_path: 
         "policies.csv",
         "policies.tex",
         "policies.tex",
+        "with-and-without.tex",
+        "with-and-without.tex",
     ]
     assert run_here(*arguments, cwd=tmp_path).returncode == 2
