@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 
 from drlctl.envs.cost.model import build_cost_model
 from drlctl.envs.scenario import Scenario
@@ -50,6 +50,17 @@ class EventSystem:
         self._episode = EventEpisode(self._constants, seed, tau)
         return self._advance(self._episode)
 
+    def play_pinned(
+        self,
+        seed: int,
+        decision: Decision,
+        tau: TauSpec | None,
+        count: Callable[[int], None] | None,
+    ) -> SystemStep:
+        """Run a whole episode whose requests come with this decision, and return all outcomes."""
+        self._episode = EventEpisode(self._constants, seed, tau, self._validate(decision))
+        return self._advance(self._episode)
+
     def execute(self, decision: Decision) -> SystemStep:
         """Execute a decision, and simulate until a request needs the next.
 
@@ -82,7 +93,11 @@ class EventSystem:
         sets the training job's tau.
         """
         valid = {request_id: self._validate(decision) for request_id, decision in decisions.items()}
-        episode = EventEpisode(self._constants, seed, tau)
+        # One pinned decision for all requests has come with them, so no device has asked for it.
+        first, *others = set(valid.values()) or [None]
+        pinned = first if first is not None and first.pin is not None and not others else None
+
+        episode = EventEpisode(self._constants, seed, tau, pinned)
         for observation in iter(episode.take_next_observation, None):
             request_id = observation.request_id
             if request_id in valid:

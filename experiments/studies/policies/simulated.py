@@ -43,6 +43,7 @@ from drlctl.experiments.running.make_records import Annotator, RecordSources
 from drlctl.experiments.running.rollout import (
     EvaluatedPolicy,
     WithTau,
+    find_pinned_decision,
     is_batched,
     run_on_all_devices,
     unpack_policy,
@@ -50,7 +51,7 @@ from drlctl.experiments.running.rollout import (
 from drlctl.experiments.studies.policies.summary import CLAIRVOYANT, Simulator
 from drlctl.runtime.core.placement import describe_placement
 from drlctl.runtime.host.progress import Progress, divide_progress, ignore_progress
-from drlctl.runtime.messages import Decision, Observation, TauSpec
+from drlctl.runtime.messages import Decision, Observation, Pin, TauSpec
 from drlctl.runtime.profiling.profile import Profile
 
 logger = logging.getLogger(__name__)
@@ -234,14 +235,15 @@ def _run_together(
     # and `rule` decides them.
     decider, tau, rule = unpack_policy(evaluated)
     policy = cast(BatchPolicy, decider)
-    rules = build_owner_rules(scenario, profile, policy.decisions)
+    decisions, enforce, pin = _find_choices(scenario, profile, policy)
     sim = VectorSim(
         scenario,
         profile,
         len(seeds),
         split=SPLIT,
-        decisions=rules.choices.decisions,
+        decisions=decisions,
         pool_size=len(seeds),
+        pin=pin,
     )
     job = sim.cost_model.job
     if rule is None:
@@ -264,11 +266,11 @@ def _run_together(
         if number % STEPS_PER_REPORT == 0:
             progress(f"compiled simulator: {evaluated.name}", number / sim.num_requests)
         chosen = policy.choose(raw)
-        actions = rules.enforce(raw, chosen)
+        actions = enforce(raw, chosen)
         columns["arrival_s"][0, episodes, sim.request_ids] = sim.arrival_s
         columns["replaced"][0, episodes, sim.request_ids] = actions != chosen
 
-        decision = sim.decisions[actions[0]]  # of the first episode
+        decision = replace(sim.decisions[actions[0]], pin=pin)  # of the first episode
         tau_rows = None
         if job is not None and rule is not None:
             tau_rows = job.find_rows(rule.choose_taus(raw))
@@ -291,6 +293,23 @@ def _run_together(
         columns[name_term_column(TRAINING_TERM)][:] = job_cost
         columns["cost"] += job_cost
     return Results(seeds=tuple(seeds), columns=dict(columns), first_actions=first_actions)
+
+
+class _Choices(NamedTuple):
+    """The decisions that may be carried out for a policy in the compiled simulator."""
+
+    decisions: tuple[Decision, ...]
+    enforce: Callable[[RawState, NDArray[np.int64]], NDArray[np.int64]]
+    """Replaces the chosen decisions that the owner's rules forbid."""
+    pin: Pin | None = None
+
+
+def _find_choices(scenario: Scenario, profile: Profile, policy: BatchPolicy) -> _Choices:
+    """A policy's choices. Like a client's own decision, a pinned one is never replaced."""
+    if (pinned := find_pinned_decision(policy)) is not None:
+        return _Choices(policy.decisions, lambda _, chosen: chosen, pinned.pin)
+    rules = build_owner_rules(scenario, profile, policy.decisions)
+    return _Choices(rules.choices.decisions, rules.enforce)
 
 
 def _find_own_tau_rule(policy: BatchPolicy, tau: TauSpec | None) -> TauRule | None:

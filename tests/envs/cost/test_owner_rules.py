@@ -41,10 +41,11 @@ DEGRADES = 'lossy.under_pressure=["all"]'
 
 @pytest.fixture(scope="module")
 def idle() -> ProfiledScenario:
-    """`demo` with so much time that degradation is never necessary."""
-    return resolve(
-        load_scenario("demo", settings=["workload.num_requests=12", "workload.deadline_s=5"]), None
-    )
+    """A privacy limit, and so much time that degradation is never necessary."""
+    rules = [DEGRADES, 'lossy.always=["exits"]', "workload.max_similarity=0.98"]
+    load = ["workload.num_requests=12", "workload.deadline_s=5", "workload.rate_per_s=4"]
+    link = "topology.uplink.rate.median_bytes_per_s=1_250_000"
+    return resolve(load_scenario("demo", settings=[*rules, *load, link]), None)
 
 
 def observe(pair: ProfiledScenario) -> Observation:
@@ -155,7 +156,9 @@ def load_with_degradation(name: str) -> ProfiledScenario:
 
     It has no job, real link or model that would need a live measurement.
     """
-    scenario = load_scenario(name, settings=[DEGRADES, "workload.num_requests=150"])
+    scenario = load_scenario(
+        name, settings=[DEGRADES, "lossy.always=[]", "workload.num_requests=150"]
+    )
     model = "grocery" if scenario.model == "grocery" else "digits-cnn"
     profile = load_shipped_profile(model)
     emulated = draw_episode_scenario(
