@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from pathlib import Path
 from unittest import mock
 
@@ -189,3 +190,70 @@ def test_degraded_responses_leave_the_window_after_a_period() -> None:
 
     accounts.advance(balance, 200)
     assert (balance.degraded.total, balance.responses.total) == (0, 0)
+
+
+def test_every_count_fades_in_the_second_slot_after_its_period() -> None:
+    """A slot is 33.3 s long, so the counts fade from 1033 s to 1067 s."""
+    balance = open_accounts(in_time=0.9, traffic_bytes=100, energy_joules=100)
+    accounts.count_request(balance, is_missed=True)
+    accounts.count_response(balance, is_degraded=True)
+    accounts.spend(balance.traffic, 1)
+    accounts.spend(balance.energy, 1)
+    windows = [balance.requests, balance.misses, balance.responses, balance.degraded]
+    windows += [balance.traffic.spent, balance.energy.spent]
+    for duration_s, total in ((900, 1), (150, 0.5), (25 / 3, 0.25), (25 / 6, 0.125), (50, 0)):
+        accounts.advance(balance, duration_s)
+        assert [window.total for window in windows] == pytest.approx([total] * 6)
+
+
+@pytest.mark.parametrize(
+    ("in_time", "miss_debt", "spent", "debt"),
+    [(None, 0, 30, 21), (None, 0, 100, 31), (0.9, 0, 30, 22.5), (0.9, 10, 30, 8.25)],
+    ids=["steady", "at most 4 % is owed", "saving for misses", "using the reserve"],
+)
+def test_debt_is_paid_off_at_the_pace_of_the_goals(
+    in_time: float | None, miss_debt: float, spent: float, debt: float
+) -> None:
+    balance = open_accounts(in_time=in_time, energy_joules=1000)
+    accounts.advance(balance, 1000)
+    balance.miss_debt = miss_debt
+    accounts.spend(balance.energy, spent)
+    accounts.advance(balance, 10)
+    assert accounts.measure_debt(balance.energy) == pytest.approx(debt / 40)
+
+
+def test_the_end_of_a_budget_raises_the_price_and_then_stops_the_spending() -> None:
+    balance = open_accounts(traffic_bytes=1000)
+    accounts.advance(balance, 1000)
+    accounts.spend(balance.traffic, 960)
+    accounts.advance(balance, 100)
+    assert accounts.compute_prices(balance)[1] == pytest.approx(3.161e-6, rel=1e-3)
+    for amount, state, is_stopped in ((18, "at risk", 0), (22, "at risk", 1), (1, "violated", 1)):
+        accounts.spend(balance.traffic, amount)
+        (view,) = accounts.view_goals(balance)
+        assert (view.state, bool(view.note)) == (state, is_stopped)
+
+
+def test_one_odd_request_hardly_moves_the_mean_energy_and_a_new_period_forgets_it() -> None:
+    balance = open_accounts(energy_joules=1000)
+    accounts.advance(balance, 1000)
+    for joules in (1, 101):
+        accounts.charge_energy(balance, joules, is_computed=True)
+    assert (balance.request_joules, accounts.view_goals(balance)[0].value) == (2, 102)
+
+    accounts.set_goals(balance, DeviceGoals(energy_joules=1000, period_s=10))
+    assert (balance.request_joules, accounts.view_goals(balance)[0].value) == (0, 0)
+    assert accounts.measure_reserve(balance.energy) == pytest.approx(0.08)
+
+
+def test_new_goals_a_new_slo_and_each_percent_of_a_budget_are_saved_soon() -> None:
+    ledger, goals = Ledger(), DeviceGoals(traffic_bytes=1000)
+
+    def has_news_after(change: Callable[..., None], *arguments: object) -> bool:
+        ledger.has_news = False
+        change(*arguments)
+        return ledger.has_news
+
+    assert [has_news_after(ledger.advance, goals, at_s) for at_s in (0, 1)] == [True, False]
+    assert [has_news_after(ledger.follow_slo, slo_s) for slo_s in (1, 1, 2)] == [False, False, True]
+    assert [has_news_after(ledger.correct_traffic, total) for total in (10, 19, 20)] == [1, 0, 1]

@@ -61,3 +61,20 @@ def test_one_quick_computation_ends_a_slow_time_but_is_no_faster_than_the_node_e
     slowdown.assume(10.0)
     slowdown.add(0.05, 0.1, 1.0)
     assert slowdown.estimate(1.0) == pytest.approx(0.9)
+
+
+def test_a_job_that_takes_far_too_long_is_expected_to_need_half_as_long_again() -> None:
+    real, emulated = SlowdownEstimate(is_fixed=False), SlowdownEstimate()
+    assert [real.estimate_overrun(took_s, 0.1) for took_s in (0.24, 0.3)] == pytest.approx([1, 4.5])
+    assert real.estimate_overrun(5.0, 0.0) == emulated.estimate_overrun(5.0, 0.1) == 1
+
+
+def test_a_job_that_others_have_delayed_keeps_the_slowdown_current() -> None:
+    slowdown = SlowdownEstimate(is_fixed=False)
+    slowdown.assume(1.0)
+    slowdown.assume(3.0)
+    slowdown.add(0.2, 0.1, at_s=0.0)
+    slowdown.confirm(0.4, at_s=0.9)
+    assert (slowdown.estimate_least(1.8), slowdown.deviation) == pytest.approx((2.8, 2 / 15))
+    slowdown.confirm(0.0, at_s=5.0)
+    assert slowdown.estimate(5.0) == 3.0

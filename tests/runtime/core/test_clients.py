@@ -8,12 +8,25 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from drlctl.runtime.core.clients import MAX_CLIENTS, PRESENT_S, Clients
-from drlctl.runtime.core.events import Event, Instruction, Received, RestartLinks, Send
+from drlctl.runtime.core.events import (
+    ConnectionChanged,
+    Event,
+    Instruction,
+    Received,
+    RestartLinks,
+    Send,
+)
+from drlctl.runtime.core.peers.connection import Connection
+from drlctl.runtime.core.peers.table import Peer
+from drlctl.runtime.inference.tenancy import TenancyConfig, TenantConfig
 from drlctl.runtime.messages import (
     Ack,
     EpisodeStarted,
     Failure,
+    Message,
     Outcome,
+    Ping,
+    Pong,
     Result,
     ResumeEpisode,
     Span,
@@ -303,3 +316,62 @@ def test_clients_are_bounded_and_their_numbers_differ() -> None:
         for index in range(10 * MAX_CLIENTS - 100, 10 * MAX_CLIENTS)
     }
     assert len(numbers) == 100
+
+
+@pytest.mark.parametrize(
+    ("asked_at_s", "cuts", "is_guest", "is_reset"),
+    [(99, (3, 3), 0, 0), (89, (3, 3), 0, 1), (89, (3, 3), 1, 0), (89, (0, 3), 0, 0)],
+    ids=["a recent client", "one that has left", "a guest", "an unfinished request"],
+)
+def test_an_episode_renews_the_rate_limits_only_if_it_is_alone(
+    asked_at_s: float, cuts: tuple[int, int], *, is_guest: bool, is_reset: bool
+) -> None:
+    tenant = TenantConfig(name="a", rate_requests_per_s=1e-3, burst_requests=1.0)
+    edge = make_node(tenancy=TenancyConfig(tenants=(tenant,)))
+    edge.handle(work(1, asked_at_s, (0, cuts[0]), 0, budget_s=99))
+    edge.handle(computed(1, asked_at_s, asked_at_s + 0.031, [LOGITS]))
+    edge.handle(received(StartEpisode(seed=1, starts_in_s=0, is_guest=is_guest), at_s=100, peer=B))
+    assert bool(runs(edge.handle(work(2, 100, (0, 3), 0, peer=B)))) == is_reset
+
+
+@pytest.mark.parametrize("is_guest", [False, True])
+def test_only_a_guests_episode_keeps_the_statistics_of_server_and_link(*, is_guest: bool) -> None:
+    edge = make_node()
+    edge.handle(received(Ping(sequence=1), at_s=1.0, peer=A))
+    edge.handle(work(1, 1.0, (0, 1), 0, peer=A))
+    edge.handle(computed(1, 1.0, 1.01, [features()]))
+    edge.handle(received(StartEpisode(seed=1, starts_in_s=0, is_guest=is_guest), at_s=1.01, peer=B))
+    pong = edge.node.make_pong(0, 1.01)
+    assert (pong.nodes[0].mean_jobs > 0) == (pong.links[0].mean_jobs > 0) == is_guest
+
+
+def test_an_episode_waits_for_each_reachable_edge_and_is_answered_once() -> None:
+    device = make_device()
+    other = Peer(Connection(0.1, 1.0, b"other"))
+    for peer in (other, Peer(Connection(0.1, 1.0, b"never heard"))):
+        device.node.peers.add_route(peer)
+        device.node.peers.by_name[peer.name] = peer
+    other.connection.note_message(1.0)
+
+    def answers(message: Message, peer: bytes = b"") -> list[Message]:
+        event = msgspec.structs.replace(received(message, at_s=1.1, source="up"), peer=peer)
+        return sent(device.handle(event), "down")
+
+    device.handle(start(A, 1.0, seed=5))
+    assert not answers(Pong(sequence=1, nodes=())) + answers(EpisodeStarted(seed=5))
+    assert not answers(EpisodeStarted(seed=5), b"other"), "its link is not measured yet"
+    assert answers(Pong(sequence=1, nodes=()), b"other") == [EpisodeStarted(seed=5)]
+    assert not answers(EpisodeStarted(seed=5))
+
+    device.handle(start(A, 1.1, seed=6))
+    assert not answers(Pong(sequence=2, nodes=())) + answers(EpisodeStarted(seed=6))
+    assert not answers(Pong(sequence=2, nodes=()), b"other")
+    assert not answers(EpisodeStarted(seed=5), b"other")
+    lost = ConnectionChanged(source="up", change="closed", at_s=1.2, peer=b"other")
+    assert sent(device.handle(lost), "down") == [EpisodeStarted(seed=6)]
+
+
+def test_an_episode_on_a_device_leaves_the_requests_of_other_clients() -> None:
+    device = make_device()
+    device.handle(submit(1, 1.0, decision((3, 3))))
+    assert not sent(device.handle(start(B, 1.0)), "down")

@@ -4,7 +4,13 @@ from __future__ import annotations
 
 import pytest
 
-from drlctl.runtime.core.latency import compute_window_share, is_safe
+from drlctl.runtime.core.latency import (
+    choose_hedge_at_s,
+    compute_surplus_s,
+    compute_window_share,
+    is_device_fast_enough,
+    is_safe,
+)
 
 
 @pytest.mark.parametrize(
@@ -30,3 +36,22 @@ def test_devices_share_the_window_that_bridges_a_backlog(num_others: int, window
         num_others=num_others,
     )
     assert share == pytest.approx(1 / window)
+
+
+def test_a_wait_is_useful_while_it_fills_a_batch_or_covers_the_handling_of_messages() -> None:
+    surplus_s = [compute_surplus_s(0.5, 0.1, busy_s) for busy_s in (0.1, 0.4)]
+    assert surplus_s == pytest.approx([0.48, 0.2])
+
+
+def test_a_server_gets_at_most_256_attempts_without_work() -> None:
+    assert compute_window_share(0.0, 0.0, 0.1, 0.0, 0) == 1 / 256
+
+
+def test_only_a_device_that_is_never_safe_takes_risks_in_an_outage() -> None:
+    assert is_device_fast_enough(0.95, 1.0, 1.0, has_server=False)
+    assert not is_device_fast_enough(0.95, 1.0, 1.0, has_server=True)
+    assert not is_device_fast_enough(0.5, 0.55, 1.0, has_server=False)
+
+
+def test_without_time_for_a_backup_an_attempt_is_at_risk_when_it_is_overdue() -> None:
+    assert choose_hedge_at_s(1.4, 0.9, 1.8, is_doubtful=True, at_s=1.0) == pytest.approx(1.63)

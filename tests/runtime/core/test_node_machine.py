@@ -2,16 +2,36 @@
 
 from __future__ import annotations
 
+import math
+from typing import Any
+
 import numpy as np
 import pytest
+from msgspec.structs import replace
 
-from drlctl.runtime.core.events import CutOff, Note, RestartLinks, Send, Undelivered
+from drlctl.runtime.core.events import (
+    ConnectionChanged,
+    CutOff,
+    Instruction,
+    Note,
+    Received,
+    RestartLinks,
+    Send,
+    Stop,
+    Tick,
+    Undelivered,
+)
+from drlctl.runtime.core.node_spec import HostedModels
+from drlctl.runtime.core.peers.downstream import Downstream
+from drlctl.runtime.inference.batching import BatchingConfig
+from drlctl.runtime.inference.tenancy import TenancyConfig, TenantConfig
 from drlctl.runtime.messages import (
     NOBODY,
     Ack,
     Cancel,
     EpisodeStarted,
     Failure,
+    Leaving,
     Message,
     NodeTelemetry,
     Ping,
@@ -21,9 +41,12 @@ from drlctl.runtime.messages import (
     StartEpisode,
     StatusQuery,
     StatusReport,
+    Tier,
     Work,
     extract_client,
 )
+from drlctl.runtime.messages.health import Condition
+from drlctl.runtime.transport.codecs.payload import pack
 from tests.support.core.machines import (
     LOGITS,
     computed,
@@ -33,12 +56,24 @@ from tests.support.core.machines import (
     hear_from_upstream,
     image,
     make_node,
+    make_spec,
+    pass_time,
     received,
     runs,
     sent,
+    server_of,
     start_episode,
     tick,
+    tiny_manifest,
     work,
+)
+from tests.support.core.parts import (
+    HALF_SPEED,
+    failure_for,
+    list_work,
+    report_servers,
+    report_speed,
+    result_for,
 )
 
 
@@ -396,3 +431,219 @@ def test_an_error_ends_only_the_message_that_caused_it(monkeypatch: pytest.Monke
         only(sent(edge.handle(received(Ping(sequence=1), at_s=1.0)), "down"), Pong), Pong
     )
     assert edge.node.counters["faults"] == 2
+
+
+def list_failures(out: list[Instruction]) -> list[tuple[int, str]]:
+    failures = [each for each in sent(out, "down") if isinstance(each, Failure)]
+    return [(each.request_id, each.status) for each in failures]
+
+
+def test_a_stopping_server_waits_for_each_device_and_for_its_requests() -> None:
+    edge = make_node()
+    for peer in (b"a", b"b", b"gone"):
+        edge.handle(received(Ping(sequence=1), at_s=1.0, peer=peer))
+    edge.handle(received(Leaving(), at_s=1.0, peer=b"gone"))
+    assert [send.peer for send in edge.handle(Stop(at_s=1.0))] == [b"a", b"b"]
+    for peer in (b"a", b"b"):
+        assert not edge.node.may_stop(2.0)
+        edge.handle(received(Leaving(), at_s=1.0, peer=peer))
+    assert edge.node.may_stop(1.0)
+    assert (edge.status(0, 1.0).stopping, edge.node.down.peers) == (True, [b"a", b"b"])
+    edge.handle(work(1, 1.0, (0, 3), 0))
+    assert not edge.node.may_stop(1.0)
+
+
+@pytest.mark.parametrize("end", [result_for(1, 1.1), received(Cancel(request_id=1), at_s=1.1)])
+def test_a_stopping_cloud_is_released_once_when_it_has_no_more_work(end: Received) -> None:
+    edge = make_node()
+    edge.handle(work(1, 1.0, (0, 0), 0))
+    out = edge.handle(received(Leaving(), at_s=1.0, source="up")) + edge.handle(tick(1.0))
+    assert Leaving() not in sent(out, "up")
+    assert "a node is leaving" in [each.text for each in out if isinstance(each, Note)]
+    assert list_failures(edge.handle(work(2, 1.0, (0, 0), 0))) == [(2, "peer_lost")]
+    out = edge.handle(end)
+    assert (Leaving() in sent(out, "up")) == (end.source == "up")
+    out += edge.handle(received(Leaving(), at_s=1.1, source="up")) if end.source == "up" else []
+    assert sent(out + pass_time(edge, 1.1, 1.3), "up").count(Leaving()) == 1
+
+
+def test_a_lost_cloud_fails_only_the_work_that_it_has_and_is_reported() -> None:
+    edge = make_node()
+    edge.handle(work(1, 1.0, (0, 0), 0))
+    edge.handle(work(2, 1.0, (0, 1), 0))
+    for target, request_id in (("down", 1), ("controller", 1), ("up", 2)):
+        assert not edge.handle(Undelivered(target=target, request_id=request_id, at_s=1.0))
+    assert edge.node.counters == {"requests": 2, "undelivered_down": 1, "undelivered_up": 1}
+    edge.handle(Tick(at_s=1.0, condition=Condition()))
+    assert not edge.node.condition.faults
+
+    out = edge.handle(ConnectionChanged(source="up", change="closed", at_s=1.0))
+    assert list_failures(out) == [(1, "peer_lost")]
+    assert not edge.node.peers.up.list_transfers()
+    edge.handle(Tick(at_s=1.0, condition=Condition()))
+    assert edge.node.condition.faults["link"].startswith("does not reach the cloud")
+    assert len(edge.status(0, 1.0).telemetry) == 1
+
+
+def test_a_node_reports_its_readings_and_logs_its_overload() -> None:
+    edge = make_node(max_waiting=1)
+    for request_id in range(3):
+        edge.handle(work(request_id, 1.0, (0, 3), 0))
+    edge.handle(replace(computed(0, 1.0, 1.031, [LOGITS]), overran=True))
+    edge.handle(computed(1, 1.031, 1.062, [LOGITS]))
+    *_, note = edge.handle(Tick(at_s=1.1, memory_bytes=7, is_sick=True))
+    assert note.text == "overload: requests are refused"
+
+    edge.handle(Tick(at_s=1.1, providers={"tiny/fp32": ("cuda",)}))
+    edge.node.throttle_bytes_per_s = 1000
+    status = edge.status(0, 1.1)
+    own = status.telemetry[0]
+    assert (own.memory_bytes, own.is_sick, own.num_overruns) == (7, True, 1)
+    assert (status.providers, status.emulated) == ({"tiny/fp32": ("cuda",)}, True)
+
+
+def test_an_edge_passes_on_all_properties_of_a_request() -> None:
+    edge = make_node()
+    event = work(7, 1.0, (0, 0), 0, tenant="a", fresh=True, grace_s=2.0, deadline_s=3.0)
+    message = replace(
+        event.message, is_late=True, keeps_place=True, omitted=(1,), wants_objects=True
+    )
+    (passed_on,) = sent(edge.handle(replace(event, message=message, member="pi")), "up")
+    assert passed_on == replace(message, member="pi", version=tiny_manifest().version)
+
+
+def test_an_endless_budget_is_cut_to_a_finite_one() -> None:
+    (passed_on,) = sent(make_node().handle(work(7, 1.0, (0, 0), 0, budget_s=1e300)), "up")
+    assert (passed_on.budget_s, passed_on.grace_s) == (1e9, 0.0)
+
+
+def test_a_span_separates_queueing_computing_and_coding() -> None:
+    edge = make_node()
+    edge.handle(work(1, 1.0, (0, 3), 0))
+    done = replace(computed(1, 1.125, 1.5, [LOGITS]), codec_s=0.125, batch=2)
+    (result,) = sent(edge.handle(done), "down")
+    assert result.spans == (
+        Span(queue_s=0.125, compute_s=0.25, codec_s=0.125, dwell_s=0.5, batch=2),
+    )
+
+
+@pytest.mark.parametrize(
+    ("event", "status", "counter"),
+    [
+        (work(1, 1.0, (0, 3), 0, version="old"), "peer_lost", "other_version"),
+        (work(1, 1.0, (0, 2), 0, decision=decision((2, 2), 0)), "bad_input", "bad_input"),
+        (work(1, 1.0, (3, 3), 3), "bad_input", "bad_input"),
+        (
+            replace(work(1, 1.0, (0, 3), 0), payload=pack([image()], "fp16")),
+            "bad_input",
+            "bad_input",
+        ),
+    ],
+)
+def test_work_that_does_not_fit_is_refused_and_counted(
+    event: Received, status: str, counter: str
+) -> None:
+    edge = make_node()
+    assert list_failures(edge.handle(event)) == [(1, status)]
+    assert edge.node.counters == {counter: 1}
+
+
+@pytest.mark.parametrize(("controller", "status"), [("", "bad_input"), ("tcp://c:1", "peer_lost")])
+def test_an_unknown_model_may_come_with_the_next_release(controller: str, status: str) -> None:
+    models = HostedModels([replace(tiny_manifest(), model="other")])
+    edge = server_of(make_spec("edge"), models, None, Downstream(), controller=controller)
+    assert list_failures(edge.handle(work(1, 1.0, (0, 3), 0, version="new"))) == [(1, status)]
+
+
+def test_a_timeout_says_where_the_request_was_and_spares_a_new_one_with_an_old_id() -> None:
+    edge = make_node()
+    for request_id, cuts in enumerate([(0, 0), (0, 3), (0, 3), (0, 0)]):
+        edge.handle(work(request_id, 1.0, cuts, 0, budget_s=0.2))
+    edge.handle(received(Cancel(request_id=3), at_s=1.0))
+    edge.handle(work(3, 1.0, (0, 0), 0))
+    places = ["waiting for the cloud", "running on the edge", "queued on the edge"]
+    texts = [each.message for each in sent(edge.handle(tick(1.2)), "down")]
+    assert texts == [f"timed out while {place}" for place in places]
+    assert (edge.node.counters["cancelled"], edge.node.counters["failed_deadline"]) == (1, 3)
+
+
+@pytest.mark.parametrize(
+    ("at_s", "admission", "is_sent"), [(1.07, 1, 1), (1.09, 1, 0), (1.09, 0, 1)]
+)
+def test_work_that_the_cloud_cannot_finish_on_time_is_not_sent(
+    at_s: float, *, admission: bool, is_sent: bool
+) -> None:
+    edge = make_node(tenancy=TenancyConfig(admission=admission))
+    report_servers(edge, NodeTelemetry(tier="cloud", slowdown=1.0))
+    edge.handle(work(1, 1.0, (0, 1), 0, budget_s=0.1))
+    assert len(list_work(edge.handle(computed(1, 1.0, at_s, [features()])))) == is_sent
+
+
+def test_a_failure_that_claims_success_is_an_error() -> None:
+    edge = make_node()
+    edge.handle(work(1, 1.0, (0, 0), 0))
+    assert list_failures(edge.handle(failure_for(1, 1.1, "ok"))) == [(1, "internal")]
+
+
+def test_others_are_told_the_load_of_a_request_at_full_capacity() -> None:
+    """The job takes 186 ms alone, and 1.5 times that on two workers, whose batches gain 1.6."""
+    edge = make_node(
+        slowdown=3.0, cores=2, batching=BatchingConfig(max_batch=4, fixed_fraction=0.5)
+    )
+    report_speed(edge, replace(HALF_SPEED, speedup=1.5))
+    edge.handle(received(Ping(sequence=1), at_s=1.0, peer=b"other"))
+    edge.handle(work(1, 1.0, (0, 3), 0))
+    (pong,) = sent(edge.handle(received(Ping(sequence=2), at_s=1.5, peer=b"other")), "down")
+    assert pong.others_load == pytest.approx(0.186 * 1.5 / 3.2 / 0.5)
+
+
+@pytest.mark.parametrize(
+    ("budget_s", "is_late", "number", "pressure"),
+    [(0.04, False, 2, 0.3), (0.04, False, 9, 1.0), (0.04, True, 2, 0.0), (0.02, False, 2, 0.0)],
+)
+def test_requests_that_would_wait_too_long_raise_the_pressure_for_a_while(
+    budget_s: float, number: int, pressure: float, *, is_late: bool
+) -> None:
+    edge = make_node()
+    edge.handle(work(99, 1.0, (0, 3), 0))
+    for request_id in range(number):
+        assert list_failures(
+            edge.handle(work(request_id, 1.0, (0, 3), 0, budget_s=budget_s, is_late=is_late))
+        )
+    (report,) = edge.node.make_own_telemetry(21.0).capacities.values()
+    assert report.pressure == pytest.approx(pressure / math.e)
+
+
+@pytest.mark.parametrize(("tier", "backlog_s"), [("edge", 0.031), ("cloud", 0.124)])
+def test_only_an_edges_receipt_has_the_wait_of_one_member(tier: Tier, backlog_s: float) -> None:
+    node, cuts = make_node(tier, upstream=False), (0, 3 if tier == "edge" else 0)
+    for request_id in range(4):
+        node.handle(replace(work(request_id, 1.0, cuts, 0), member="busy"))
+    (pong,) = sent(node.handle(replace(received(Ping(sequence=1), at_s=1.0), member="new")), "down")
+    assert pong.receipt.backlog_s == pytest.approx(backlog_s)
+
+
+@pytest.mark.parametrize(
+    ("fields", "is_late", "refused"),
+    [({}, False, 1), ({}, True, 9), ({"is_late": True}, True, 1), ({"tenant": "b"}, False, 9)],
+)
+def test_a_greedy_member_gives_up_memory_within_its_tenant(
+    fields: dict[str, Any], refused: int, *, is_late: bool
+) -> None:
+    """Each tenant has room for two inputs."""
+    tenancy = TenancyConfig(tenants=(TenantConfig(name="a"), TenantConfig(name="b")))
+    edge = make_node(max_input_bytes=16, tenancy=tenancy)
+    for request_id in range(2):
+        edge.handle(replace(work(request_id, 1.0, (0, 0), 0, **fields), member="greedy"))
+    if "tenant" in fields:
+        edge.handle(replace(work(7, 1.0, (0, 0), 0), member="x"))
+        edge.handle(replace(work(8, 1.0, (0, 0), 0), member="y"))
+    out = edge.handle(work(9, 1.0, (0, 0), 0, is_late=is_late))
+    assert (list_failures(out), edge.node.counters["refused_memory"]) == (
+        [(refused, "overload")],
+        1,
+    )
+
+
+def test_a_single_input_may_exceed_the_memory_limit() -> None:
+    assert runs(make_node(max_input_bytes=1).handle(work(1, 1.0, (0, 3), 0)))

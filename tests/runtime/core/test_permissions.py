@@ -151,3 +151,14 @@ def test_every_role_has_messages() -> None:
     """The table has no message that a node never receives from downstream."""
     assert set(ALLOWED) == set(get_args(Role))
     assert not any(kind in kinds for kinds in ALLOWED.values() for kind in (Pong, Refused))
+
+
+def test_each_reason_is_logged_once_until_there_are_too_many(
+    keyring: Keyring, caplog: pytest.LogCaptureFixture
+) -> None:
+    rules = permissions(keyring)
+    assert not rules.find_refusal("down", WORK, holder("peer"))
+    for number in range(2100):
+        rules.find_refusal("down", WORK, holder("client", name=f"app-{number // 2}"))
+    assert len(set(caplog.messages)) == len(caplog.messages) == 1000
+    assert caplog.messages[0].endswith("app-0 is client, and Work needs the role peer")

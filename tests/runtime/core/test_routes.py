@@ -2,7 +2,11 @@
 
 from __future__ import annotations
 
+import dataclasses
+import math
 from collections import Counter
+from dataclasses import replace
+from statistics import fmean
 
 import pytest
 
@@ -11,12 +15,15 @@ from drlctl.runtime.core.routes import (
     Route,
     Router,
     Routing,
+    UsualRequest,
     estimate_finish_s,
+    make_leg,
     make_router,
     note_choice,
     note_request,
     score,
 )
+from drlctl.runtime.messages import LinkView
 
 
 def test_the_time_of_a_leg_by_hand() -> None:
@@ -102,3 +109,41 @@ def test_a_device_that_uses_the_cloud_avoids_an_edge_without_one() -> None:
     for _ in range(20):
         note_request(router.usual, 4096, 0.0, 4096, 0.02)
     assert choices(router, [Route(), Route(Leg(time_factor=1.5), reaches_cloud=True)]) == [1]
+
+
+def test_the_router_averages_about_ten_requests_and_skips_unused_tiers() -> None:
+    router = router_of("price")
+    for request in ((14_096, 0.2, 1000, 0.02), (5096, 0.0, 2000, 0.0)):
+        note_request(router.usual, *request)
+        note_choice(router, Route(edge_jobs=10.0))
+    assert dataclasses.astuple(router.usual) == pytest.approx((5096, 0.11, 1100, 0.02, 0.09))
+    assert router.crowd == pytest.approx(1.9)
+
+
+def test_a_leg_waits_for_unsent_bytes_and_for_an_overdue_acknowledgement() -> None:
+    link = LinkView(rate_bytes_per_s=1e3, delay_s=0, outstanding_bytes=200, age_s=0, overdue_s=0.1)
+    assert make_leg(link, 0.0, 1.0).queue_s == pytest.approx(0.3)
+
+
+@pytest.mark.parametrize(
+    ("fields", "cloud_share", "crowd", "price_s"),
+    [
+        ({"reaches_cloud": True}, 0.25, 0.0, 0.75 * 0.57 + 0.25 * 0.12 + 0.01),
+        ({"reaches_cloud": True}, 0.75, 0.0, 0.5 * 0.57 + 0.5 * 0.12 + 0.01),
+        ({}, 0.75, 0.0, 1.5 * 0.57 + 0.01),
+        ({"is_direct": True}, 0.75, 0.0, 0.57 + 0.01),
+        ({"is_direct": True}, 0.25, 3.0, 0.48 + 0.1 / 31 - 0.6 * (0.5772 + 0.75 * math.log(2))),
+    ],
+)
+def test_the_price_by_hand(
+    fields: dict[str, bool], cloud_share: float, crowd: float, price_s: float
+) -> None:
+    """On the edge, a request travels 20 ms, waits 100, computes 200 and delays others by 250.
+
+    In the cloud it takes 120 ms. The mean of the random term is Euler's constant.
+    """
+    route = Route(Leg(0, 1e6, 0.01, 0.12, 2), Leg(0, 1e6, 0.03), cores=4, num_own=1, edge_jobs=10)
+    router = replace(router_of("price"), usual=UsualRequest(1e4, 0.1, 2e4, 0.02, cloud_share))
+    routers = [replace(router, crowd=crowd, turn=turn) for turn in range(2000 if crowd else 1)]
+    mean_s = fmean(score(each, replace(route, **fields), 0, 2) for each in routers)
+    assert mean_s == pytest.approx(price_s, abs=0.03 if crowd else 1e-9)

@@ -6,7 +6,7 @@ import msgspec
 import numpy as np
 import pytest
 
-from drlctl.runtime.artifacts.manifest import Manifest, SegmentFile, name_segment
+from drlctl.runtime.artifacts.manifest import Manifest
 from drlctl.runtime.core.device.machine import DeviceMachine
 from drlctl.runtime.core.events import ComputedBatch, Instruction, Received, Run, RunBatch, fail_job
 from drlctl.runtime.core.node_spec import HostedModels
@@ -37,6 +37,7 @@ from tests.support.core.machines import (
     device_of,
     features,
     image,
+    open_manifest,
     received,
     runs,
     sent,
@@ -46,19 +47,6 @@ from tests.support.core.machines import (
 
 BATCHES = BatchingConfig(max_batch=3)
 TWO = TenancyConfig(tenants=(TenantConfig(name="a"), TenantConfig(name="b", max_waiting=1)))
-
-
-def open_manifest() -> Manifest:
-    """The small manifest with a dynamic batch axis and calibrated thresholds."""
-    manifest = make.tiny_manifest()
-    segments = {
-        name_segment(*segment): SegmentFile(path="x", sha256="", num_bytes=0, any_batch=True)
-        for segment in manifest.list_segments(early_exit=True)
-    }
-    variant = msgspec.structs.replace(
-        manifest.variants["fp32"], segments=segments, exit_thresholds=(0.5,), exit_shares=(0.5, 0.5)
-    )
-    return msgspec.structs.replace(manifest, variants={"fp32": variant})
 
 
 def make_edge(

@@ -6,8 +6,9 @@ from collections.abc import Callable, Sequence
 from typing import Any
 
 import numpy as np
+from msgspec.structs import replace
 
-from drlctl.runtime.artifacts.manifest import Manifest, VariantInfo
+from drlctl.runtime.artifacts.manifest import Manifest, SegmentFile, VariantInfo, name_segment
 from drlctl.runtime.core.device.machine import DeviceMachine
 from drlctl.runtime.core.events import Computed, Instruction, Received, Run, Send, Source, Tick
 from drlctl.runtime.core.machine import NodeMachine
@@ -67,6 +68,19 @@ def tiny_manifest() -> Manifest:
         dataset="none",
         built_on="test",
     )
+
+
+def open_manifest() -> Manifest:
+    """The small manifest with a dynamic batch axis and calibrated thresholds."""
+    manifest = tiny_manifest()
+    segments = {
+        name_segment(*segment): SegmentFile(path="x", sha256="", num_bytes=0, any_batch=True)
+        for segment in manifest.list_segments(early_exit=True)
+    }
+    variant = replace(
+        manifest.variants["fp32"], segments=segments, exit_thresholds=(0.5,), exit_shares=(0.5, 0.5)
+    )
+    return replace(manifest, variants={"fp32": variant})
 
 
 def make_spec(tier: Tier, slowdown: float = 1.0, max_waiting: int = 4) -> NodeSpec:
@@ -158,11 +172,13 @@ def device_of(
     )
 
 
-def make_node(tier: Tier = "edge", *, upstream: bool = True, max_waiting: int = 4) -> Machine:
+def make_node(
+    tier: Tier = "edge", *, upstream: bool = True, manifest: Manifest | None = None, **spec: Any
+) -> Machine:
+    """A server. `spec`: changed fields of its NodeSpec."""
     up = Connection(period_s=0.1, timeout_s=1.0) if upstream else None
-    node = server_of(
-        make_spec(tier, max_waiting=max_waiting), HostedModels([tiny_manifest()]), up, Downstream()
-    )
+    models = HostedModels([manifest or tiny_manifest()])
+    node = server_of(replace(make_spec(tier), **spec), models, up, Downstream())
     if upstream:
         hear_from_upstream(node, 0.6)
     return node
@@ -180,6 +196,7 @@ def make_device(
     manifest: Manifest | None = None,
     spec: NodeSpec | None = None,
     limits: RequestLimits = DEFAULT_LIMITS,
+    **options: Any,
 ) -> DeviceMachine:
     up = Connection(period_s=0.1, timeout_s=1.0) if upstream else None
     device = device_of(
@@ -194,6 +211,7 @@ def make_device(
         controller=CONTROLLER.decode() if controller else "",
         policy=policy,
         limits=limits,
+        **options,
     )
     if upstream:
         hear_from_upstream(device, 0.6)
@@ -267,10 +285,11 @@ def work(
     *,
     budget_s: float = 1.0,
     peer: bytes = b"client",
+    **fields: Any,
 ) -> Received:
     tensor = image() if stage == 0 else features()
     message = Work(request_id=request_id, decision=decision(cuts), stage=stage, budget_s=budget_s)
-    return received(message, [tensor], at_s=at_s, peer=peer)
+    return received(replace(message, **fields), [tensor], at_s=at_s, peer=peer)
 
 
 def computed(

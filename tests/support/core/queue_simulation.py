@@ -66,6 +66,7 @@ class OneModelQueue(TenantQueue):
         at_s: float,
         tenant: str = "",
         remainder_s: float = 0.0,
+        is_late: bool = False,
         **fields: Any,
     ) -> Refusal | None:
         item = Waiting(
@@ -79,7 +80,7 @@ class OneModelQueue(TenantQueue):
             due_at_s=expires_at_s - remainder_s,
             **fields,
         )
-        return self.offer(item)
+        return self.offer(item, is_late=is_late)
 
     def start(self, at_s: float) -> tuple[list[Run], list[Run]]:
         """The jobs that start, and those that were dropped since the last call."""

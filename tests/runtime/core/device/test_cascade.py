@@ -6,17 +6,19 @@ from __future__ import annotations
 
 import math
 from typing import Any
+from unittest.mock import Mock
 
 import numpy as np
 import pytest
 from msgspec.structs import replace
 
 from drlctl.runtime.artifacts.losses import Evidence
+from drlctl.runtime.core.device.cascade import find_delivery_at_s
 from drlctl.runtime.core.device.machine import DeviceMachine
-from drlctl.runtime.core.events import ConnectionChanged, Event, Instruction
+from drlctl.runtime.core.events import ConnectionChanged, Event, Instruction, Tick
 from drlctl.runtime.messages import Failure, Result, Span, Work
 from drlctl.site.site_config import read_limits
-from tests.support.core.devices import outcome_in
+from tests.support.core.devices import FixedPolicy, outcome_in
 from tests.support.core.machines import (
     LOGITS,
     computed,
@@ -29,6 +31,7 @@ from tests.support.core.machines import (
     submit,
     tiny_manifest,
 )
+from tests.support.core.parts import failure_for, list_work, make_request
 
 FULL = tiny_manifest().variants["fp32"]
 MODEL = replace(
@@ -169,3 +172,41 @@ def test_escalations_recalibrate_the_threshold(*, does_agree: bool) -> None:
 
     assert losses[0] == ""
     assert ("small, cascade" in losses) == does_agree
+
+
+@pytest.mark.parametrize(("deadline_s", "delivery_at_s"), [(1.0, 0.9), (0.05, 0.04)])
+def test_a_kept_response_is_delivered_shortly_before_the_deadline(
+    deadline_s: float, delivery_at_s: float
+) -> None:
+    assert find_delivery_at_s(make_request(deadline_s=deadline_s)) == pytest.approx(delivery_at_s)
+
+
+def test_without_time_for_the_full_model_a_risky_response_is_delivered_at_once() -> None:
+    out = start(DEGRADING)[0].handle(computed(1, 1.0, 1.46, [FIRST_CLASS * 0.1]))
+    assert (outcome_in(out).losses, list_work(out)) == ("small", [])
+
+
+def test_a_failed_escalation_shows_nothing_of_the_first_step() -> None:
+    outcome = outcome_in(respond(TARGET)[0].handle(failure_for(1, 1.1, "bad_input")))
+    assert (outcome.decision, outcome.first_decision, outcome.losses) == (EXACT, None, "")
+
+
+def test_a_sick_device_skips_the_first_step() -> None:
+    device = make_device(manifest=MODEL, limits=read_limits(TARGET), fallback=lambda _: CASCADE)
+    device.handle(Tick(at_s=0.9, is_sick=True))
+    assert [work.decision for work in list_work(device.handle(submit(1, 1.0)))] == [EXACT]
+
+
+@pytest.mark.parametrize("has_episode", [False, True])
+def test_the_policy_learns_recent_escalation_rates_outside_episodes(*, has_episode: bool) -> None:
+    """Of the 400 examples of the build 100 were risky, and so are all new ones."""
+    policy = FixedPolicy("a", CASCADE)
+    policy.keep_to = Mock()
+    device = make_device(manifest=MODEL, limits=read_limits(TARGET), policy=policy)
+    device.node.clients.find(b"client", 0).has_episode = has_episode
+    for number, at_s in enumerate([1.0] * 100 + [2.9, 3.1, 3.2, 63.0, 124.0]):
+        device.handle(submit(number, at_s))
+        device.handle(computed(number, at_s, at_s, [FIRST_CLASS * 0.1]))
+        device.handle(result(LOGITS, at_s, number))
+    rates = [dict(call.args[2]).get(("small", 1)) for call in policy.keep_to.call_args_list[-5:]]
+    assert rates == ([None] * 5 if has_episode else [0.24, 0.24, 0.48, 0.48, None])

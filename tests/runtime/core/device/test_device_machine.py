@@ -12,12 +12,14 @@ from msgspec.structs import replace
 from drlctl.runtime.artifacts.manifest import VariantInput
 from drlctl.runtime.artifacts.tensor_types import TensorType
 from drlctl.runtime.core.device.machine import DeviceMachine
-from drlctl.runtime.core.events import Instruction, Received, Send, Source
+from drlctl.runtime.core.device.outcomes import EndedRequests, read_objects
+from drlctl.runtime.core.events import FrontendFull, Instruction, Received, Send, Source, Stop
 from drlctl.runtime.core.policy import RequestLimits
 from drlctl.runtime.core.reports.trends import ARRIVAL_SMOOTHING_S
 from drlctl.runtime.energy.model import RadioPower, RadioStates
 from drlctl.runtime.inference.tenancy import TenancyConfig, TenantConfig
 from drlctl.runtime.messages import (
+    Cancel,
     Decided,
     Decision,
     Failure,
@@ -31,6 +33,7 @@ from drlctl.runtime.messages import (
     TensorSpec,
     Work,
 )
+from drlctl.runtime.transport.codecs.payload import pack
 from drlctl.runtime.transport.frames import from_frames
 from tests.support.core.machines import (
     LOGITS,
@@ -49,6 +52,8 @@ from tests.support.core.machines import (
     tiny_manifest,
     work,
 )
+from tests.support.core.parts import HOSTED, list_work, result_for
+from tests.support.policies.lossy import INT8, OWN
 
 
 def outcome_of(instructions: list[Instruction]) -> Outcome:
@@ -651,3 +656,88 @@ def test_a_tensor_that_a_variant_cannot_resize_is_computed_exactly(
         )
     )
     assert run.variant == variant
+
+
+@pytest.mark.parametrize(
+    ("event", "words"),
+    [
+        (submit(1, 1.0, wants_objects=True), "needs a detector"),
+        (submit(1, 1.0, omitted=(0,)), "may omit only"),
+        (submit(1, 1.0, INT8, exact=True), "demands an exact response"),
+        (replace(submit(1, 1.0), payload=pack([image()], "fp16")), "expects raw inputs"),
+    ],
+)
+def test_options_that_do_not_fit_are_refused(event: Received, words: str) -> None:
+    device = make_device(manifest=OWN)
+    assert words in outcome_of(device.handle(event)).message
+    assert device.node.counters["failed_bad_input"] == 1
+
+
+def test_a_repeated_request_is_ignored_and_a_stopping_device_takes_no_new_one() -> None:
+    device = make_device()
+    assert [len(device.handle(submit(1, 1.0, decision((3, 3))))) for _ in range(2)] == [1, 0]
+    device.handle(Stop(at_s=1.0))
+    assert outcome_of(device.handle(submit(2, 1.0))).status == "peer_lost"
+    device.handle(received(Cancel(request_id=1), at_s=1.0))
+    counters = device.node.counters
+    assert (counters["duplicates"], counters["cancelled"], device.num_arrivals) == (1, 1, 2)
+
+
+def test_the_observation_has_the_times_of_a_request_that_has_waited() -> None:
+    device = make_device(asks=True)
+    device.handle(received(StartEpisode(seed=1, starts_in_s=0.25, decides=True), at_s=0.75))
+    device.handle(submit(1, 1.0))
+    device.handle(submit(2, 1.005, waited_s=0.25, fresh=True))
+    (seen,) = sent(device.handle(decided(1, decision((3, 3)), 1.015)), "down")
+    assert (seen.at_s, seen.waited_s, seen.deadline_s) == pytest.approx((0.015, 0.26, 0.74))
+    assert (seen.trends.num_requests, seen.trends.gap_s) == pytest.approx((2, 0.0051))
+    assert list_work(device.handle(decided(2, decision((0, 3)), 1.02)))[0].fresh
+
+
+def test_each_part_of_the_latency_by_hand() -> None:
+    device = make_device(asks=True)
+    device.handle(submit(1, 1.0, deadline_s=9.0, waited_s=0.5))
+    device.handle(decided(1, decision((1, 2)), 1.01))
+    device.handle(replace(computed(1, 1.03, 1.1, [features()]), codec_s=0.03, at_s=1.15))
+    edge = Span(queue_s=0.1, compute_s=0.2, codec_s=0.3, reuse_s=0.4, upstream_s=0.9, dwell_s=2.5)
+    outcome = outcome_of(device.handle(result_for(1, 4.0, edge, Span(compute_s=0.7, dwell_s=0.7))))
+    parts = outcome.breakdown
+    assert (parts.client_s, parts.decision_s, parts.postprocess_s) == pytest.approx((0.5, 0.01, 0))
+    assert (*parts.queue_s, *parts.compute_s) == pytest.approx((0.02, 0.1, 0, 0.04, 0.2, 0.7))
+    assert (*parts.codec_s, *parts.serialise_s) == pytest.approx((0.03, 0.3, 0, 0.05, 0.6, 0))
+    assert (*parts.transfer_s, outcome.leakage) == pytest.approx((0.35, 0.2, 1.0))
+
+
+def test_the_totals_have_the_latencies_of_responses_and_a_limited_number_of_kinds() -> None:
+    totals, plan = EndedRequests(), HOSTED.plan(decision((3, 3)))
+    for number in (*range(302), 0):
+        each = replace(plan, decision=replace(plan.decision, variant=str(number)))
+        totals.add(each, "client", "ok" if number else "overload", 0.5)
+    counts = {each.variant: each.num_requests for each in totals.decisions()}
+    assert (len(counts), counts["0"], counts["other"]) == (301, 2, 2)
+    latencies = totals.count_latencies()
+    assert (max(latencies.numbers), latencies.total_s) == (301, 150.5)
+
+
+@pytest.mark.parametrize(
+    ("at_s", "peer", "ended"),
+    [(1.6, b"client", [3, 2]), (1.4, b"client", [3]), (1.6, b"other", [])],
+)
+def test_a_full_frontend_ends_late_work_and_then_requests_that_have_waited_long(
+    at_s: float, peer: bytes, ended: list[int]
+) -> None:
+    device = make_device(upstream=False, spec=replace(make_spec("device"), has_fixed_times=True))
+    for event in (submit(1, 1.0), submit(2, 1.0), submit(3, 1.0, deadline_s=0, grace_s=9)):
+        device.handle(event)
+    out = [each for _ in range(3) for each in device.handle(FrontendFull(peer=peer, at_s=at_s))]
+    assert [each.request_id for each in sent(out, "down")] == ended
+
+
+@pytest.mark.parametrize(
+    ("exit", "width", "is_valid"), [(0, 6, 1), (1, 6, 1), (2, 6, 0), (-1, 6, 0), (1, 5, 0)]
+)
+def test_objects_need_an_exit_of_the_model_and_six_columns(
+    exit: int, width: int, is_valid: int
+) -> None:
+    objects = pack([np.zeros((2, width), np.float32)])
+    assert (read_objects(tiny_manifest(), "fp32", exit, objects) is not None) == is_valid

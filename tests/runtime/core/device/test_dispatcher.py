@@ -4,20 +4,25 @@ outages.
 
 from __future__ import annotations
 
+import math
 import random
 from collections import Counter
+from typing import Any
+from unittest.mock import Mock
 
 import numpy as np
 import pytest
 from msgspec.structs import replace
 
 from drlctl.runtime.artifacts.tensor_types import TensorType
-from drlctl.runtime.core.device.dispatcher import LONG_OUTAGE_S
-from drlctl.runtime.core.events import ConnectionChanged
+from drlctl.runtime.core.device.dispatcher import LONG_OUTAGE_S, _select_scanned
+from drlctl.runtime.core.device.machine import DeviceMachine
+from drlctl.runtime.core.events import ConnectionChanged, Received
 from drlctl.runtime.core.policy import RequestLimits
 from drlctl.runtime.core.queue.scheduler import MAX_PREEMPTED
 from drlctl.runtime.inference.tenancy import TenancyConfig, TenantConfig
 from drlctl.runtime.messages import (
+    Cancel,
     Decision,
     NodeTelemetry,
     Observation,
@@ -38,7 +43,20 @@ from tests.support.core.exact_site import (
     PLACES,
     ExactSite,
 )
-from tests.support.core.machines import decision, image, submit, tiny_manifest
+from tests.support.core.machines import (
+    decision,
+    image,
+    make_device,
+    make_spec,
+    pass_time,
+    received,
+    runs,
+    sent,
+    submit,
+    tick,
+    tiny_manifest,
+)
+from tests.support.core.parts import failure_for, list_work, report_servers, result_for
 from tests.support.faults.network import DEVICE, EDGE
 
 SLOW = {"slowdown": 1000.0}
@@ -427,3 +445,108 @@ def test_large_tensors_wait_for_one_large_probe_of_an_unclear_link(
     assert (
         sum(seen.links[0].rate_bytes_per_s > rate_bytes_per_s for seen in site.seen) == num_probes
     )
+
+
+def make_offloading(num_others: int = 0, **options: Any) -> DeviceMachine:
+    """A device whose idle edge has eight cores."""
+    device = make_device(fallback=lambda _: ON_EDGE, **options)
+    report_servers(device, NodeTelemetry(tier="edge", slowdown=1.0, cores=8), num_others=num_others)
+    return device
+
+
+@pytest.mark.parametrize(
+    ("end", "miss_share"),
+    [
+        (result_for(1, 1.5), 0.49),
+        (result_for(1, 2.5), 0.51),
+        (failure_for(1, 1.5, "internal"), 0.51),
+        (failure_for(1, 1.5, "bad_input"), 0.5),
+    ],
+)
+def test_congestion_control_learns_of_each_miss_but_not_of_bad_inputs(
+    end: Received, miss_share: float
+) -> None:
+    device = make_offloading()
+    state = device.node.peers.up.estimate.congestion
+    state.miss_share = 0.5
+    device.handle(submit(1, 1.0, ON_EDGE, grace_s=9.0))
+    device.handle(end)
+    assert state.miss_share == pytest.approx(miss_share)
+
+
+@pytest.mark.parametrize(
+    ("num_others", "is_cancelled", "deadline_s", "stalled_at_s"),
+    [
+        (0, False, 1.0, 1.231),
+        (1, True, 1.0, 1.231),
+        (1, True, 0.1, 1.131),
+        (0, True, 1.0, math.inf),
+    ],
+)
+def test_nothing_more_is_sent_on_a_link_that_has_stalled(
+    num_others: int, deadline_s: float, stalled_at_s: float, *, is_cancelled: bool
+) -> None:
+    """The reply to the first request is expected at 1.031 s."""
+    for at_s in (1.12, 1.14, 1.22, 1.24):
+        device = make_offloading(num_others)
+        device.handle(submit(1, 1.0, ON_EDGE))
+        if is_cancelled:
+            device.handle(received(Cancel(request_id=1), at_s=1.0))
+        assert bool(list_work(device.handle(submit(2, at_s, ON_EDGE, deadline_s)))) == (
+            at_s < stalled_at_s
+        )
+
+
+def test_a_request_waits_until_abandoned_responses_have_left_the_downlink() -> None:
+    device = make_offloading()
+    device.node.peers.up.estimate.abandoned_until_s = 1.05
+    assert not list_work(device.handle(submit(1, 1.0, ON_EDGE)) + pass_time(device, 1.0, 1.049))
+    assert list_work(pass_time(device, 1.049, 1.051))
+
+
+@pytest.mark.parametrize(
+    ("window", "num_others", "is_hedged"), [(5, 1, 1), (5, 0, 0), (math.inf, 1, 0)]
+)
+def test_on_a_link_that_others_congest_a_tight_request_is_hedged_at_once(
+    window: float, num_others: int, is_hedged: int
+) -> None:
+    device = make_offloading(num_others)
+    device.node.peers.up.estimate.congestion.window = window
+    assert len(runs(device.handle(submit(1, 1.0, deadline_s=0.05)))) == is_hedged
+
+
+def test_a_request_without_a_credit_is_decided_shortly_before_its_deadline() -> None:
+    device = make_device(upstream=False, asks=True)
+    device.handle(submit(0, 1.0, ON_DEVICE))
+    assert not device.handle(submit(1, 1.0)) + device.handle(tick(1.89))
+    assert [type(each) for each in sent(device.handle(tick(1.91)), "down")] == [Observation]
+
+
+@pytest.mark.parametrize("given", [ON_DEVICE, ON_EDGE])
+def test_without_admission_control_a_hopeless_request_is_tried(given: Decision) -> None:
+    spec = replace(
+        make_spec("device"), tenancy=TenancyConfig(admission=False), has_fixed_times=True
+    )
+    device = make_offloading(spec=spec)
+    assert device.handle(submit(1, 1.0, given, deadline_s=0.01, grace_s=9.0))
+    assert not device.requests[1].is_late
+
+
+def test_an_urgent_request_does_not_see_the_patient_ones_that_wait() -> None:
+    site = ExactSite(ON_EDGE)
+    site.request(number=5)
+    site.request(0.3)
+    assert site.seen[-1].nodes[1].backlog_s == pytest.approx(0.3 / 4)
+
+
+def test_only_the_ends_of_a_long_queue_and_a_few_late_requests_are_scanned() -> None:
+    queue = [Mock(is_late=id >= 50, due_at_s=id, request_id=id, options=[]) for id in range(60)]
+    assert [each.request_id for each in _select_scanned(queue)] == [*range(16), *range(34, 54)]
+
+
+@pytest.mark.parametrize(("deadline_s", "wait_s"), [(5.0, 0.1), (0.5, 0.05)])
+def test_a_request_waits_only_briefly_for_a_probe(deadline_s: float, wait_s: float) -> None:
+    device = make_offloading()
+    device.node.pipeline.estimator.sizes.estimate_response_bytes = lambda _: 400_000
+    device.handle(replace(submit(1, 1.0, deadline_s=deadline_s), payload=pack([image()], PACKED)))
+    assert list(device.dispatcher.timers.values()) == pytest.approx([1 + wait_s])

@@ -3,14 +3,17 @@
 from __future__ import annotations
 
 import math
+from typing import Any
 
 import pytest
 from msgspec.structs import replace
 
+from drlctl.runtime.artifacts.losses import Allowance
 from drlctl.runtime.core.device.failover import list_backup_decisions
 from drlctl.runtime.core.device.machine import DeviceMachine
 from drlctl.runtime.core.events import CancelRun, ConnectionChanged, Instruction, Run, Tick
 from drlctl.runtime.core.latency import choose_backup, choose_hedge_at_s
+from drlctl.runtime.core.policy import RequestLimits
 from drlctl.runtime.messages import (
     Cancel,
     Decision,
@@ -20,11 +23,14 @@ from drlctl.runtime.messages import (
     Pong,
     Result,
     Span,
+    Speed,
     Status,
     Work,
 )
+from drlctl.runtime.messages.health import Condition
 from drlctl.runtime.transport.codecs.payload import pack
-from tests.support.core.devices import outcome_in
+from drlctl.site.site_config import read_limits
+from tests.support.core.devices import FixedPolicy, outcome_in
 from tests.support.core.machines import (
     LOGITS,
     computed,
@@ -36,8 +42,11 @@ from tests.support.core.machines import (
     runs,
     sent,
     submit,
+    tick,
     tiny_manifest,
 )
+from tests.support.core.parts import list_work, report_speed
+from tests.support.policies.lossy import INT8, OWN
 
 TO_EDGE, ON_DEVICE = decision((0, 3)), decision((3, 3))
 DEADLINE_S = 0.5
@@ -455,3 +464,117 @@ def test_a_partitioned_request_is_offloaded_if_the_device_falls_sick() -> None:
     device.handle(Tick(at_s=1.0, is_sick=True))
     out = device.handle(replace(computed(run.request_id, 1.0, 1.0, []), error="cannot compute"))
     assert [work.decision for work in sent(out, "up")] == [TO_EDGE]
+
+
+@pytest.mark.parametrize(
+    ("absent", "has_edge", "fields", "expected"),
+    [
+        (("fp32",), True, {}, TO_EDGE),
+        (("int8",), True, {}, ON_DEVICE),
+        (("fp32",), False, {}, INT8),
+        (("fp32",), True, {"given": ON_DEVICE}, "bad_input"),
+        (("fp32", "int8"), True, {"max_similarity": 0.5}, "overload"),
+        (("fp32", "int8"), False, {}, "peer_lost"),
+        (("fp32", "int8"), False, {"given": TO_EDGE}, "peer_lost"),
+    ],
+)
+def test_a_variant_that_does_not_fit_the_device_is_replaced(
+    absent: tuple[str, ...], fields: dict[str, Any], expected: Decision | str, *, has_edge: bool
+) -> None:
+    limits = RequestLimits(allowance=Allowance(degrades=True))
+    device = make_device(manifest=OWN, limits=limits, fallback=lambda _: ON_DEVICE)
+    report_speed(device, Speed(absent=absent))
+    if not has_edge:
+        device.handle(ConnectionChanged(source="up", change="closed", at_s=0.9))
+    out = device.handle(submit(1, 1.0, **fields))
+    assert expected == (
+        device.requests[1].first.plan.decision if device.requests else outcome_in(out).status
+    )
+
+
+@pytest.mark.parametrize(
+    ("max_similarity", "absent", "warns"), [(0.5, ("fp32",), 1), (1, ("fp32",), 0), (0.5, (), 0)]
+)
+def test_a_device_warns_if_it_can_neither_compute_nor_send(
+    max_similarity: float, absent: tuple[str, ...], warns: int
+) -> None:
+    device = make_device(limits=RequestLimits(tenant_similarities={"a": max_similarity}))
+    report_speed(device, Speed(absent=absent))
+    device.handle(Tick(at_s=0.7, condition=Condition()))
+    assert ("goal" in device.node.condition.faults) == warns
+
+
+@pytest.mark.parametrize(("status", "has_backup"), [("overload", False), ("internal", True)])
+def test_without_hedging_only_an_error_gets_another_attempt(
+    status: Status, *, has_backup: bool
+) -> None:
+    device = make_device(fallback=offload, hedge=False)
+    device.handle(submit(1, 1.0))
+    assert bool(runs(answer(device, 1, status, 1.01))) == has_backup
+
+
+@pytest.mark.parametrize(("hedge", "waits"), [(True, True), (False, False)])
+def test_only_with_hedging_a_request_waits_for_its_lost_edge(*, hedge: bool, waits: bool) -> None:
+    device = make_device(fallback=offload, hedge=hedge, spec=make_spec("device", slowdown=100))
+    device.handle(submit(1, 1.0))
+    device.handle(ConnectionChanged(source="up", change="closed", at_s=1.01))
+    assert bool(device.requests) == waits
+
+
+@pytest.mark.parametrize(
+    ("status", "reason"), [("overload", "refused"), ("peer_lost", "peer_lost")]
+)
+def test_a_failover_is_attributed_to_the_fallback_with_its_reason(
+    status: Status, reason: str
+) -> None:
+    device = make_device(policy=FixedPolicy("a"))
+    device.handle(submit(1, 1.0))
+    request = device.requests[1]
+    answer(device, 1, status, 1.01)
+    outcome = outcome_in(device.handle(computed(1, 1.01, 1.05, [LOGITS])))
+    assert (outcome.decided_by, request.reason) == ("fallback", reason)
+
+
+def test_a_lost_cloud_is_avoided_at_once_and_the_edge_computes_its_request() -> None:
+    device = make_device(
+        fallback=lambda _: decision((0, 0)), spec=make_spec("device", slowdown=100)
+    )
+    device.handle(submit(1, 1.0))
+    assert [work.decision for work in list_work(answer(device, 1, "peer_lost", 1.0))] == [TO_EDGE]
+    assert device.node.peers.upstream.breakers.list_avoided(1.0) == ["cloud"]
+
+
+def test_invalid_outputs_for_a_clients_own_decision_open_no_circuit_breaker() -> None:
+    device = make_device()
+    for request_id in range(3):
+        device.handle(submit(request_id, 1.0, TO_EDGE))
+        answer(device, request_id, None, 1.0)
+    assert not device.node.peers.upstream.breakers.list_avoided(1.0)
+
+
+@pytest.mark.parametrize(("given", "cuts"), [(ON_DEVICE, (3, 3)), (None, (0, 0))])
+def test_a_sick_device_keeps_a_clients_decision_and_one_that_needs_no_worker(
+    given: Decision | None, cuts: tuple[int, int]
+) -> None:
+    device = make_device(fallback=lambda _: decision((0, 0)))
+    device.handle(Tick(at_s=0.95, is_sick=True))
+    device.handle(submit(1, 1.0, given))
+    assert device.requests[1].first.plan.decision.cuts == cuts
+
+
+def test_a_request_at_risk_pings_a_resting_edge() -> None:
+    device = make_device(fallback=lambda _: TO_EDGE)
+    device.handle(submit(1, 1.0, deadline_s=DEADLINE_S))
+    beat = device.node.peers.up.heartbeat
+    beat.next_ping_at_s, beat.lost_at_s = 9.0, math.inf
+    assert runs(device.handle(tick(1.4)))
+    assert beat.next_ping_at_s == 1.4
+
+
+def test_a_backup_may_be_degraded_if_little_time_is_left() -> None:
+    limits = read_limits("lossy.under_pressure = ['all']")
+    device = make_device(manifest=OWN, limits=limits, fallback=offload)
+    device.handle(submit(1, 1.0, deadline_s=DEADLINE_S))
+    assert [run.variant for run in runs(answer(device, 1, "overload", 1.45))] == ["int8"]
+    device.handle(computed(1, 1.45, 1.46, [LOGITS]))
+    assert device.ledger.balance.degraded.total == 1

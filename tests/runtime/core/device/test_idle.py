@@ -88,3 +88,20 @@ def test_without_time_to_wait_a_doubtful_edge_is_hedged_at_once(
     out = idle.handle(submit(1, 100.001, deadline_s=0.05))
     assert sent(out, "up")
     assert bool(runs(out)) != has_answered
+
+
+@pytest.mark.parametrize(("num_requests", "is_resting"), [(1, True), (9, False)])
+def test_only_a_device_with_few_requests_rests(num_requests: int, *, is_resting: bool) -> None:
+    device = make_device()
+    for request_id in range(num_requests):
+        device.handle(submit(request_id, 1.0, decision((3, 3)), deadline_s=0.0))
+    run_idle(device, 1.0, 12.0)
+    assert (len(run_idle(device, 12.0, 14.0)) < 3) == is_resting
+
+
+def test_a_long_request_keeps_the_device_awake_until_after_its_end() -> None:
+    device = make_device()
+    device.handle(submit(1, 1.0, decision((3, 3)), deadline_s=50.0))
+    for at_s, is_idle in ((40.0, False), (51.0, False), (70.0, False), (72.0, True)):
+        device.handle(Tick(at_s=at_s))
+        assert device.is_idle == is_idle

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 from msgspec.structs import replace
 
-from drlctl.runtime.core.device.lag_guard import SATURATED_S, LagGuard
+from drlctl.runtime.core.device.lag_guard import SATURATED_S, LagGuard, is_long_lag
 from drlctl.runtime.core.device.machine import DeviceMachine
 from drlctl.runtime.core.events import Instruction, Tick
 from drlctl.runtime.messages import Cancel, Outcome
@@ -79,3 +79,24 @@ def test_a_shed_request_with_an_slo_is_served_when_the_loop_has_time() -> None:
 
     assert device.next_tick_at_s <= 2.0 + SATURATED_S
     assert runs(device.handle(Tick(at_s=2.0 + SATURATED_S)))
+
+
+def test_a_lag_is_long_beyond_a_tenth_of_the_deadline_and_10_ms() -> None:
+    for deadline_s, long_s in ((1.0, 0.1), (0.01, 0.01)):
+        assert [is_long_lag(long_s * each, deadline_s) for each in (0.9, 1.1)] == [False, True]
+
+
+@pytest.mark.parametrize(("deadline_s", "standing_s"), [(0.05, 0.6), (2.0, 2.4)])
+def test_a_queue_must_stand_for_longer_with_a_long_deadline(
+    deadline_s: float, standing_s: float
+) -> None:
+    guard = LagGuard()
+    num_admitted = sum(guard.admit(0.5, deadline_s, index / 100) for index in range(300))
+    assert num_admitted / 100 == pytest.approx(standing_s, abs=0.1)
+
+
+def test_a_saturated_loop_does_not_hold_back_a_request_that_it_has_admitted() -> None:
+    device = make_saturated_device()
+    send_lagging(device, 1, 2.0, grace_s=0)
+    assert runs(device.handle(replace(submit(2, 2.0), lag_s=0.0)))
+    assert (device.node.counters["waited_for_cpu"], device.node.counters["refused_wait"]) == (1, 1)

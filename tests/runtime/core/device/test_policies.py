@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from unittest.mock import Mock
+
 import pytest
 from msgspec.structs import replace
 
@@ -120,3 +122,14 @@ def test_each_model_has_its_policy_which_sees_the_load_of_the_other() -> None:
         0,
     )
     assert device.status(0, 1.0).policy.failure == "it is broken"
+
+
+def test_the_policy_gets_the_speeds_and_limits_and_sees_only_its_own_requests_end() -> None:
+    policy = FixedPolicy("a", None, "no_decision")
+    policy.fallback, policy.keep_to = Mock(return_value=ON_DEVICE), Mock()
+    device = make_device(policy=policy)
+    for request_id, given in enumerate([None, ON_DEVICE]):
+        device.handle(submit(request_id, 1.0, given))
+        device.handle(computed(request_id, 1.0, 1.0, [LOGITS]))
+    policy.fallback.follow.assert_called_once_with(device.node.speeds)
+    assert (policy.observed, device.node.counters["no_decision"]) == ((0,), 1)

@@ -134,3 +134,14 @@ def test_a_device_without_requests_does_not_count_as_meeting_the_slo(device: Dev
     serve(device, at_s=1.0, took_s=0.1)
     (summary,) = summarise_goals({"unused": unused, "used": device.status(0, 2.0).goals})
     assert summary.describe().startswith("SLO met on used: 100.00%")
+
+
+def test_a_deadline_just_below_the_slo_counts_and_the_status_has_the_latest_misses(
+    device: DeviceMachine,
+) -> None:
+    serve(device, at_s=1.0, took_s=1.5, deadline_s=0.95)
+    serve(device, at_s=3.0, took_s=0.1, deadline_s=0.5)
+    device.handle(submit(0, 4.0, grace_s=30))
+    assert device.status(0, 5.5).goals[0].value == pytest.approx(1 / 3)
+    serve(device, at_s=6.0, took_s=0.4)
+    assert list(device.slo.fastest_s.values()) == pytest.approx([0.1])

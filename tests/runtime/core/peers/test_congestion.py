@@ -63,3 +63,34 @@ def test_lasting_overload_keeps_time_for_the_client(
     assert not congestion.is_needless_risk(state, queued, due_at_s=1.02)
     needed = Estimate(expected_at_s=0.97, surplus_s=-0.01)
     assert not congestion.is_needless_risk(state, needed, due_at_s=1.0)
+
+
+@pytest.mark.parametrize(("late_s", "reserve_s"), [(0.16, 0.02 + 3 * 0.02), (0.8, 0.1 + 0.08)])
+def test_one_late_response_adds_three_deviations_up_to_a_limit(
+    late_s: float, reserve_s: float
+) -> None:
+    state = Congestion()
+    congestion.add_error(state, late_s)
+    assert congestion.estimate_reserve_s(state) == pytest.approx(reserve_s)
+
+
+@pytest.mark.parametrize(
+    ("num_in_flight", "jitter_s", "target_s"),
+    [(3, 0.05, 0.165), (9, 0.05, 0.18), (9, 0.5, 0.225), (1, 0.5, 0.153)],
+)
+def test_the_window_follows_the_excess_over_the_target(
+    num_in_flight: int, jitter_s: float, target_s: float
+) -> None:
+    state = Congestion(base_s=BASE_S, excess=0.0)
+    congestion.add_link_time(state, 0.3, BUDGET_S, jitter_s, num_in_flight, at_s=7.0)
+    window, excess = num_in_flight * target_s / 0.3, 0.3 / target_s - 1
+    assert state.window == pytest.approx(window - 0.5 * excess * min(1, window))
+    assert (state.excess, state.queued_at_s) == pytest.approx((0.4 * excess, 7.0))
+
+
+def test_only_a_congested_link_is_left_to_newer_requests() -> None:
+    assert [congestion.is_stale(Congestion(window=2), left_s, 1.0) for left_s in (0.79, 0.81)] == [
+        1,
+        0,
+    ]
+    assert not congestion.is_stale(Congestion(), 0.1, 1.0)

@@ -6,7 +6,7 @@ import pytest
 
 from drlctl.runtime.core.events import ConnectionChanged, Send
 from drlctl.runtime.core.peers.connection import MAX_TRANSFERS, Connection
-from drlctl.runtime.messages import Ping, Pong
+from drlctl.runtime.messages import LinkView, NodeTelemetry, Ping, Pong, Receipt, make_local_id
 from drlctl.runtime.transport.codecs.payload import pack
 from drlctl.runtime.transport.frames import from_frames
 from tests.support.core.machines import features, work
@@ -205,3 +205,75 @@ def test_a_server_that_has_stopped_gets_work_again_after_its_restart() -> None:
     up.note_change(ConnectionChanged(source="up", peer=b"", change="opened", at_s=3.0))
     up.note_message(3.1)
     assert up.takes_work
+
+
+def test_connections_over_one_link_share_its_queue_and_its_rate() -> None:
+    up, other = connection(), connection()
+    up.on_same_link, other.on_same_link = [other], [up]
+    for request_id, took_s in enumerate((0.01, 0.2)):
+        up.expect_ack(request_id, 10_000, request_id + 1.0)
+        assert other.view_link(request_id + 1.0).outstanding_bytes == pytest.approx(10_000)
+        up.on_ack(request_id, request_id + 1 + took_s)
+        assert other.estimate == up.estimate
+
+
+def test_a_ping_is_lost_after_30_s_and_one_of_a_former_connection_matches_none() -> None:
+    up = connection()
+    old, recent, _ = (up.tick(at_s)[0].message.sequence for at_s in (100.0, 102.0, 131.0))
+    clone = up.clone_for(b"new")
+    assert clone.tick(131.0)[0].message.sequence > recent
+    for sequence, delay_s in ((old, 0.0), (recent, 15.0)):
+        up.on_pong(Pong(sequence=sequence, nodes=()), 132.0)
+        assert up.estimate.delay_s == delay_s
+
+
+def test_a_ping_makes_the_acknowledgement_of_work_due_after_a_round_trip() -> None:
+    up = connection()
+    up.estimate.delay_s = 0.05
+    up.expect_ack(1, 100, 1.0, reply_at_s=9.0)
+    up.tick(2.0)
+    assert up.view_link(2.5).overdue_s == pytest.approx(0.4)
+
+
+def test_an_offer_makes_a_node_usable_and_its_reports_age_from_then() -> None:
+    up, wan = connection(), LinkView(rate_bytes_per_s=1, delay_s=0, outstanding_bytes=9, age_s=1.0)
+    up.resume(Pong(sequence=0, nodes=(NodeTelemetry(tier="cloud"),), links=(wan,)), 0.2, at_s=5.0)
+    assert (up.is_reachable, up.leads_to_cloud, up.heartbeat.lost_at_s) == (True, True, 6.2)
+    up.set_rest(3.0, 5.5)
+    assert up.get_telemetry(5.5)[0].age_s == pytest.approx(0.6)
+    assert [view.age_s for view in up.list_link_views(5.5)] == pytest.approx([1e3, 1.6])
+
+
+def test_a_loss_is_reported_once_and_a_restarted_server_has_a_new_clock() -> None:
+    up = connection()
+    up.note_message(1.0)
+    up.on_receipt(Receipt(500.0, 0.0, 0, 0.0), 0, 1.0)
+    for change in ("closed", "closed", "opened"):
+        up.note_change(ConnectionChanged(source="up", change=change, at_s=2.0))
+    assert [(up.take_loss(), len(up.take_notes())) for _ in range(2)] == [(True, 2), (False, 0)]
+    assert up.on_receipt(Receipt(0.0, 0.0, 0, 0.0), 5000, 3.0) == 3.0
+
+
+def test_an_episode_forgets_only_the_transfers_of_its_client() -> None:
+    up = connection()
+    for client in (0, 1):
+        up.expect_ack(make_local_id(client, 0), 100 + client, 1.0)
+    up.estimate.is_current = True
+    up.restart(1, is_guest=True)
+    assert ([each.num_bytes for each in up.list_transfers()], up.estimate.is_current) == (
+        [100],
+        False,
+    )
+
+
+def test_a_large_probe_is_sent_to_a_working_node_at_most_once_a_minute() -> None:
+    up = connection()
+    assert not up.take_large_probe(1e9, 0.0)
+    up.note_message(1.0)
+    assert [up.take_large_probe(1e9, at_s) for at_s in (1.0, 60.0, 61.0)] == [True, False, True]
+
+
+def test_a_shared_link_counts_the_time_that_jobs_spend_on_it() -> None:
+    up = connection()
+    up.count_job(400_000, 1.0)
+    assert up.view_link(1.0).mean_jobs == pytest.approx(0.4 / 0.8)

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import math
+
 import pytest
 
 from drlctl.runtime.core.peers.contention import (
@@ -9,6 +11,7 @@ from drlctl.runtime.core.peers.contention import (
     add_job,
     compute_contention,
     compute_mean_jobs,
+    expect_free_at_s,
 )
 from drlctl.runtime.core.peers.downstream import Downstream
 
@@ -64,3 +67,19 @@ def test_an_episode_begins_without_the_jobs_of_the_last() -> None:
 def test_devices_of_other_edges_count_only_in_the_cloud() -> None:
     assert compute_contention(0.0, 0.5, 4.0, 4.0, 4.0, 9, 9) == pytest.approx((0.0, 0.0, 2.5))
     assert compute_contention(0.5, 0.5, 4.0, 4.0, 4.0, 9, 9) == pytest.approx((2.5, 2.0, 3.75))
+
+
+def test_old_jobs_and_heartbeats_fade_and_forwarded_work_does_not_stay() -> None:
+    down = serving(b"a", b"b")
+    down.count_work(b"b", 0.0, 5.0, at_s=1.8)
+    assert compute_mean_jobs(down.jobs, 1.8) == pytest.approx(1 / math.e)
+    assert down.compute_others_share(b"a", 1.8) == pytest.approx(0.5)
+    heartbeats = [(b"a", 1.01), (b"b", 1.02), (b"a", 1.45)]
+    assert [down.count_others(*heartbeat) for heartbeat in heartbeats] == [0, 1, 0]
+    down.forget_jobs()
+    down.count_work(b"b", 0.1, 0.0, at_s=1.8)
+    assert down.compute_others_share(b"a", 1.8) == 0.5
+
+
+def test_an_overloaded_server_is_not_expected_to_fall_further_behind() -> None:
+    assert [expect_free_at_s(0.5, 1.0, load, 3.0) for load in (0.25, 9.0)] == [2.0, 3.5]

@@ -2,11 +2,15 @@
 
 from __future__ import annotations
 
+from typing import Any
+
 import numpy as np
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from drlctl.runtime.core.peers import link_estimate
+from drlctl.runtime.core.peers.congestion import Congestion
 from drlctl.runtime.core.peers.link_estimate import (
     LinkEstimate,
     Transfer,
@@ -204,3 +208,93 @@ def test_responses_that_queue_on_the_downlink_must_leave_earlier() -> None:
     assert convert_deadline_s(link, 3.0, response_s=0.005, slack_s=0.5) == pytest.approx(
         0.97, abs=1e-4
     )
+
+
+def test_round_trips_are_smoothed_as_in_tcp() -> None:
+    link = LinkEstimate()
+    for round_trip_s in (0.04, 0.12, 0.13):
+        on_pong(link, round_trip_s, was_alone=True)
+    assert (link.round_trip_s, link.deviation_s, link.delay_s) == pytest.approx(
+        (0.06, 0.035, 0.02415)
+    )
+
+
+@pytest.mark.parametrize(
+    ("num_bytes", "at_s", "expected"),
+    [
+        pytest.param(60_000, 2.2, (45_000, 0.125), id="a similar one is averaged"),
+        pytest.param(40_000, 1.15, (40_000, 0.0875), id="it has waited for the last one"),
+        pytest.param(19_000, 2.2, (40_000, 0.1), id="a much smaller one is ignored"),
+        pytest.param(90_000, 2.2, (90_000, 0.2), id="a much larger one starts anew"),
+        pytest.param(19_000, 13.0, (40_000, 0.1), id="the measurement lasts for 12 s"),
+        pytest.param(19_000, 13.2, (19_000, 0.2), id="and no longer"),
+    ],
+)
+def test_responses_measure_the_downlink(
+    num_bytes: int, at_s: float, expected: tuple[float, float]
+) -> None:
+    link = LinkEstimate()
+    link_estimate.on_response(link, 40_000, 1.0, 1.1)
+    link_estimate.on_response(link, num_bytes, at_s - 0.2, at_s)
+    assert (link.response_bytes, link.response_s) == pytest.approx(expected)
+
+
+@pytest.mark.parametrize(("took_s", "outdated_at_s"), [(0.2, 10.5), (5.0, 12.1)])
+def test_a_slow_link_is_doubted_later_than_a_fast_one(took_s: float, outdated_at_s: float) -> None:
+    link = LinkEstimate(is_current=True, last_s=took_s, response_s=took_s)
+    link.acknowledged_at_s = link.answered_at_s = link.measured_at_s = 10.0
+    assert not link_estimate.doubt(link, outdated_at_s - 0.01)
+    assert link_estimate.doubt(link, outdated_at_s + 0.01)
+    assert (link.response_s, link_estimate.needs_probe(link, 0, outdated_at_s)) == (
+        took_s / 2,
+        True,
+    )
+
+
+@pytest.mark.parametrize(
+    ("fields", "num_others", "after_s"),
+    [
+        ({"is_current": True}, 0, 5.0),
+        ({"is_current": True, "has_dropped": True}, 0, 0.25),
+        ({"congestion": Congestion(window=2)}, 8, 0.8),
+        ({"congestion": Congestion(window=2)}, 99, 2.5),
+    ],
+)
+def test_when_a_probe_is_due(fields: dict[str, Any], num_others: int, after_s: float) -> None:
+    link = LinkEstimate(measured_at_s=0.0, **fields)
+    assert [
+        link_estimate.needs_probe(link, num_others, after_s * each) for each in (0.99, 1.01)
+    ] == [0, 1]
+
+
+def test_a_drifting_clock_is_followed_and_small_replies_queue_only_behind_large_ones() -> None:
+    link = LinkEstimate()
+    date_receipt(link, 0.0, 0, 2.0)
+    assert date_receipt(link, 99.9, 5000, 102.0) == pytest.approx(101.95)
+    assert link.mean_down_s == pytest.approx(0.05 / 8)
+    for answered_at_s, empty_at_s in ((101.5, 101.95), (100.5, 102.0)):
+        link.answered_at_s = answered_at_s
+        assert date_receipt(link, 99.9, 100, 102.0) == pytest.approx(empty_at_s)
+
+
+def test_jitter_does_not_grow_with_a_payload_but_allows_a_longer_backlog() -> None:
+    link = LinkEstimate(delay_s=0.025, last_bytes=8000, last_s=0.5, acknowledged_at_s=1.0)
+    link.filter.deviation_s = 0.008
+    assert estimate_sending_s(link, 80_000, 1.0) == 0.5
+    assert link_estimate.compute_lead_s(link) == pytest.approx(0.04)
+
+
+def test_work_leaves_at_the_rate_and_is_not_overdue_before_its_reply() -> None:
+    link = measured()
+    assert expect_queue(link, [Transfer(100_000, 2.0)], 2.1) == (100_000, 0)
+    assert expect_queue(link, [Transfer(100_000, 2.0, 3.0)], 2.1) == pytest.approx((50_000, 0))
+    assert expect_queue(link, [Transfer(100_000, 2.0, 3.0)], 3.5) == (0, 0.5)
+    on_ack(link, Transfer(100_000, 0.0), 1.2)
+    assert link == measured(), "an acknowledgement from before the last one measures nothing"
+
+
+def test_a_new_link_forgets_the_congestion_and_the_downlink() -> None:
+    link = LinkEstimate(is_current=True, has_dropped=True, response_s=1.0, abandoned_until_s=9.0)
+    link.congestion = Congestion(window=1, base_s=1, excess=1, error_s=1, miss_share=1)
+    link_estimate.forget_rate(link)
+    assert link == LinkEstimate()

@@ -9,8 +9,10 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from drlctl.runtime.artifacts.segments import Segment
+from drlctl.runtime.core.queue.batcher import is_holding_back
 from drlctl.runtime.inference.batching import BatchingConfig, estimate_batch_s
 from drlctl.runtime.inference.tenancy import TenancyConfig, TenantConfig
+from tests.support.core.parts import make_capacity, make_waiting
 from tests.support.core.queue_simulation import KEY, Arrival, OneModelQueue, job_with_id, simulate
 
 OTHER = Segment(model="m", variant="int8", start=0, stop=1, exit=None)
@@ -235,4 +237,46 @@ def test_a_batch_stays_on_time_for_its_most_urgent_job() -> None:
     offer(queue, [("a", KEY)], left_s=10.0)
     offer(queue, [("b", KEY)], left_s=2.0, first_id=1)
     offer(queue, [("c", KEY)], left_s=10.0, first_id=2)
+    assert start(queue) == [0, 1]
+
+
+@pytest.mark.parametrize(
+    ("dues_s", "size", "key", "holds_back"),
+    [
+        ((1.2, 3.1, 3.1), 1, KEY, True),
+        ((1.2, 3.1, 3.3), 1, KEY, False),
+        ((1.2, 3.1, 3.1), 1, OTHER, False),
+        ((1.7, 4, 4, 4), 2, KEY, True),
+        ((1.7, 2, 2, 2), 2, KEY, False),
+        ((1.7, 2, 2, 2, 2), 2, KEY, True),
+        ((3,) * 9, 4, KEY, False),
+    ],
+)
+def test_a_small_batch_holds_back_if_more_jobs_are_on_time_without_its_lead(
+    dues_s: tuple[float, ...], size: int, key: Segment, *, holds_back: bool
+) -> None:
+    fields = {"capacity": make_capacity(1, max_batch=4), "fixed_s": 0.4}
+    jobs = [
+        make_waiting(order, due_at_s=each, key=key, **fields) for order, each in enumerate(dues_s)
+    ]
+    jobs[0].key = KEY
+    assert is_holding_back(jobs[:size], jobs, lambda work_s: work_s) == holds_back
+
+
+@pytest.mark.parametrize(("left_s", "start_at_s"), [(9.0, 0.5), (2.4, 0.3)])
+def test_the_oldest_and_the_most_urgent_job_limit_the_hold(
+    left_s: float, start_at_s: float
+) -> None:
+    queue = make_queue(max_batch=4, max_hold_s=0.5)
+    offer(queue, [("a", KEY)])
+    offer(queue, [("a", KEY)], left_s, at_s=0.1, first_id=1)
+    assert (start(queue, 0.1), queue.next_start_at_s) == ([], pytest.approx(start_at_s))
+
+
+def test_a_batch_keeps_a_reserve_for_the_spread_of_durations() -> None:
+    """Three jobs take 4.4 s, and 5.5 s with half a deviation."""
+    queue = make_queue(max_batch=4)
+    queue.capacity = make_capacity(1, max_batch=4)
+    queue.capacity.slowdown.deviation = 0.5
+    offer(queue, [("a", KEY)] * 4, left_s=5.4)
     assert start(queue) == [0, 1]

@@ -7,16 +7,21 @@ from collections import deque
 from statistics import fmean
 
 import pytest
+from msgspec.structs import astuple, replace
 
 from benchmarks.serving.sites.generator import BATCHING_GPU, SMALL_GPU
 from benchmarks.serving.sites.nodes import SiteNodes
 from benchmarks.serving.sites.physics import SitePhysics
 from benchmarks.serving.sites.spec import Disturbance, Hardware, SiteSpec
-from drlctl.runtime.core.queue.capacity import Capacity, _choose_max_batch
+from drlctl.runtime.core.node_spec import HostedModels
+from drlctl.runtime.core.queue.capacity import Capacities, Capacity, _choose_max_batch
 from drlctl.runtime.core.queue.worker_pool import WorkerPool
 from drlctl.runtime.errors import OutOfMemory
 from drlctl.runtime.inference.batch_cost import BatchCost, measure_batches
+from drlctl.runtime.inference.providers import BACKEND, CPU
 from drlctl.runtime.messages import Speed
+from tests.support.core.machines import make_spec
+from tests.support.core.parts import HALF_SPEED, HOSTED, make_capacity
 
 
 def measure(site: SiteSpec) -> Capacity:
@@ -134,3 +139,97 @@ def test_batches_stay_within_the_setting_and_the_memory() -> None:
 
     assert measure_batches(time_batch_s) == BatchCost(4, 1.0)
     assert measure_batches(time_batch_s, max_batch=3) == BatchCost(3, 1.0)
+
+
+@pytest.mark.parametrize(
+    ("used", "expected"),
+    [
+        (("openvino:CPU", CPU), (5, 5, 0.5, 4)),
+        (("cuda", CPU), (5, 2, 1.0, 4)),
+        ((BACKEND, CPU), (32, 2, 0.0, 1)),
+    ],
+)
+def test_a_new_provider_starts_with_its_own_guess(
+    used: tuple[str, ...], expected: tuple[float, ...]
+) -> None:
+    """Threads make a job three times as fast, which it is expected to lose on five busy cores."""
+    spec = replace(make_spec("edge"), cores=5, backend_workers=32)
+    capacities = Capacities(spec, HostedModels([HOSTED]))
+    capacities.find_first()
+    for speedup in (3.0, 1.0):
+        capacities.follow(
+            {"v0": Speed(), "v1": Speed(speedup=speedup, max_batch=4)}, {"tiny/fp32": used}
+        )
+    found = capacities.find_first()
+    assert (
+        found.max_workers,
+        found.num_workers,
+        found.serial_fraction,
+        found.max_batch,
+    ) == expected
+
+
+def test_an_unchanged_speed_keeps_what_jobs_have_shown() -> None:
+    capacities = Capacities(make_spec("edge"), HostedModels([HOSTED]))
+    capacities.follow({"v0": HALF_SPEED}, {})
+    capacities.find_first().add_lone(0.4, 0.1, at_s=1.0)
+    capacities.follow({"v0": HALF_SPEED}, {})
+    assert capacities.find_first().slowdown.last == pytest.approx(2.4)
+
+
+def test_the_report_describes_full_load() -> None:
+    capacity = make_capacity(8, "cuda", num_workers=5, serial_fraction=0.5, computing_share=0.8)
+    capacity.max_batch, capacity.fixed_fraction = 4, 0.5
+    assert astuple(capacity.report(0.0, 0.0)) == pytest.approx((0, 2.4 * 2.5, 20, 0))
+    assert (capacity.batch_gain, capacity.parallelism) == (1.6, 2)
+    assert make_capacity(8, BACKEND, computing_share=0.5).contention == 1
+
+
+@pytest.mark.parametrize(("work_s", "retest_at_s"), [(0.01, 12.0), (0.1, 26.0)])
+def test_only_a_crowded_accelerator_is_tested_again(work_s: float, retest_at_s: float) -> None:
+    capacities = [make_capacity(8, "cuda", num_workers=4), make_capacity(2, "cuda")]
+    capacities += [make_capacity(8, "cuda", serial_fraction=0.4)]
+    capacities += [make_capacity(8, num_workers=4, serial_fraction=1.0)]
+    for capacity in capacities:
+        capacity.add_lone(2 * work_s, work_s, at_s=10.0)
+    assert not capacities[0].needs_retest(retest_at_s - 0.01)
+    assert [each.needs_retest(retest_at_s + 0.01) for each in capacities[:3]] == [
+        True,
+        False,
+        False,
+    ]
+    assert not capacities[3].needs_retest(1e3)
+
+
+@pytest.mark.parametrize(
+    ("before", "num_workers", "took_s", "expected"),
+    [
+        pytest.param(0.5, 2, [0.25], (0.55, 2.0, 0.05), id="waiting explains the error"),
+        pytest.param(0.5, 9, [0.25], (0.525, 2.0, 0.05), id="most workers were idle"),
+        pytest.param(0.5, 2, [1.0, 1.0], (0.7, 2.0, 0.2), id="a stall counts once"),
+        pytest.param(0.0, 2, [0.05], (0.0, 1.8, 0.1), id="faster than alone"),
+        pytest.param(1.0, 2, [0.36], (1.0, 2.08, 0.04), id="slower than in turn"),
+        pytest.param(1.0, 2, [0.36, 0.228], (1.0, 1.976, 0.082), id="that is taken back first"),
+        pytest.param(1.0, 2, [0.25], (0.95, 2.0, 1 / 30), id="faster than in turn"),
+    ],
+)
+def test_overlapping_jobs_by_hand(
+    before: float, num_workers: int, took_s: list[float], expected: tuple[float, ...]
+) -> None:
+    """Each takes 100 ms alone, and competes with 200 ms of other work."""
+    capacity = make_capacity(16, "cuda", serial_fraction=before, num_workers=num_workers)
+    for each_s in took_s:
+        capacity.add_overlapping(each_s, 0.05, 0.2, at_s=5.0)
+    slowdown = capacity.slowdown
+    assert (capacity.serial_fraction, slowdown.last, slowdown.deviation) == pytest.approx(expected)
+    assert not capacity.needs_retest(6.9)
+
+
+def test_decoding_makes_room_for_more_workers_on_an_accelerator_only() -> None:
+    accelerator, cpu = make_capacity(8, "cuda"), make_capacity(8)
+    for capacity in (accelerator, cpu):
+        for decoding_s in (0.01, 1.0, 1.0):
+            capacity.add_decoding(decoding_s, work_s=0.02)
+        capacity.adjust_workers(num_running=5)
+    assert (accelerator.computing_share, accelerator.decoding_s) == pytest.approx((0.653, 0.36128))
+    assert (accelerator.num_workers, cpu.computing_share) == (3, 1)

@@ -5,14 +5,18 @@ from __future__ import annotations
 import itertools
 import math
 
+import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
 from drlctl.runtime.core.admission import compute_max_wait_s
+from drlctl.runtime.core.queue.capacity import Capacity
 from drlctl.runtime.inference.batching import BatchingConfig
+from drlctl.runtime.inference.providers import BACKEND, CPU
 from drlctl.runtime.inference.tenancy import Refusal, TenancyConfig, TenantConfig
 from drlctl.runtime.messages import TenantBacklog
 from tests.support.core.fifo_queue import FifoQueue
+from tests.support.core.parts import make_capacity
 from tests.support.core.queue_simulation import (
     KEY,
     Arrival,
@@ -262,3 +266,113 @@ def test_clearing_begins_anew() -> None:
 
     queue.finished()
     assert queue.start(5.0) == ([job_with_id(2)], [])
+
+
+def make_real_queue(capacity: Capacity, *, admission: bool = True) -> OneModelQueue:
+    queue = OneModelQueue(99, TenancyConfig(admission=admission))
+    queue.capacity = capacity
+    return queue
+
+
+def start_ids(queue: OneModelQueue, at_s: float) -> list[int]:
+    return [job.request_id for job in queue.start(at_s)[0]]
+
+
+@pytest.mark.parametrize(("provider", "least_slack_s"), [(CPU, 0.06 / 0.6), (BACKEND, 0.06 / 0.9)])
+@pytest.mark.parametrize("factor", [0.98, 1.02])
+def test_a_job_with_little_slack_waits_for_the_running_one(
+    provider: str, least_slack_s: float, factor: float
+) -> None:
+    """It takes 100 ms alone, and would lose 60 ms."""
+    queue = make_real_queue(make_capacity(2, provider, serial_fraction=0.6), admission=False)
+    queue.pool.start(queue.capacity, 0.05, 10.0)
+    queue.offer_job(job_with_id(1), 0.05, 10.1 + factor * least_slack_s, at_s=10.0)
+    assert queue.backlog_s(10.0) > 0
+    assert queue.start(10.0) == ([job_with_id(1)] * (factor > 1), [])
+
+
+@pytest.mark.parametrize(
+    ("dues_s", "first"), [((0.14, 0.28), 1), ((0.16, 0.28), 0), ((0.14, 0.32), 0)]
+)
+def test_a_job_at_risk_is_dropped_if_others_need_the_capacity(
+    dues_s: tuple[float, float], first: int
+) -> None:
+    """A job takes 100 ms, and 150 ms with two deviations."""
+    queue = make_real_queue(make_capacity(1))
+    queue.capacity.slowdown.deviation = 0.25
+    for request_id, due_s in enumerate(dues_s):
+        assert queue.offer_job(job_with_id(request_id), 0.05, due_s, at_s=0.0) is None
+    assert start_ids(queue, 0.0) == [first]
+
+
+@pytest.mark.parametrize(("at_s", "started"), [(0.1, [0]), (0.11, [])])
+def test_a_job_starts_until_its_last_moment(at_s: float, started: list[int]) -> None:
+    queue = OneModelQueue(9)
+    queue.offer_job(job_with_id(0), 0.2, 0.3, at_s=0.0)
+    assert start_ids(queue, at_s) == started
+
+
+@pytest.mark.parametrize(
+    ("busy_s", "shed_s", "left_s", "first"),
+    [(1, 0.2, 0.3, 1), (0.6, 0.2, 0.3, 0), (1, 0.05, 0.3, 0), (1, 0.2, 0.32, 0)],
+    ids=["lasting overload", "a burst", "only hopeless jobs were refused", "50 ms to spare"],
+)
+def test_in_lasting_overload_a_job_that_is_barely_on_time_is_dropped(
+    busy_s: float, shed_s: float, left_s: float, first: int
+) -> None:
+    """Jobs of 100 ms arrive 170 ms before the worker is free."""
+    queue, at_s = make_real_queue(make_capacity(1)), 10 + busy_s
+    queue.offer_job(job_with_id(9), (busy_s + 0.17) / 2, 99.0, at_s=10.0)
+    queue.start(10.0)
+    for request_id, each_s in enumerate([left_s, 9.0, shed_s, shed_s, shed_s]):
+        queue.offer_job(job_with_id(request_id), 0.05, at_s + each_s, at_s=at_s)
+    queue.finished()
+    assert start_ids(queue, at_s + 0.17) == [first]
+
+
+@pytest.mark.parametrize(
+    ("dues_s", "admission", "first"),
+    [((0.24, 9), True, 1), ((0.26, 9), True, 0), ((0.24,), True, 0), ((0.24, 9), False, 0)],
+)
+def test_a_late_job_needs_a_reserve_while_others_wait(
+    dues_s: tuple[float, ...], first: int, *, admission: bool
+) -> None:
+    queue = make_real_queue(make_capacity(1), admission=admission)
+    for request_id, due_s in enumerate(dues_s):
+        queue.offer_job(job_with_id(request_id), 0.1, due_s, at_s=0.0, is_late=True)
+    assert start_ids(queue, 0.0) == [first]
+
+
+@pytest.mark.parametrize(
+    ("work_s", "has_shed", "starts"), [(0.12, 0, 1), (0.13, 0, 0), (0.12, 1, 0)]
+)
+def test_late_work_on_an_accelerator_respects_the_slack_of_the_last_job(
+    work_s: float, has_shed: int, starts: int
+) -> None:
+    """That job has had 1 s of slack."""
+    queue = make_real_queue(make_capacity(2, "cuda"))
+    queue.late.note_overload(10.0)
+    queue.offer_job(job_with_id(0), 0.1, 11.2, at_s=10.0)
+    if has_shed:
+        assert reason(queue.offer_job(job_with_id(1), 0.5, 11.21, at_s=10.0)) == "wait"
+    queue.drop(0)
+    queue.offer_job(job_with_id(2), work_s, 99.0, at_s=10.0, is_late=True)
+    assert (len(start_ids(queue, 10.0)), queue.next_start_at_s) == (
+        starts,
+        math.inf if starts else 12,
+    )
+
+
+@pytest.mark.parametrize("is_late", [False, True])
+@pytest.mark.parametrize(("members", "dropped"), [("aaab", [2]), ("aacb", [])])
+def test_a_full_queue_takes_room_from_a_member_that_has_clearly_more(
+    members: str, dropped: list[int], *, is_late: bool
+) -> None:
+    queue = OneModelQueue(4)
+    for request_id, member in enumerate(members + "b"):
+        refusal = queue.offer_job(
+            job_with_id(request_id), 1, 99, at_s=0, member=member, is_late=is_late
+        )
+    assert [job.request_id for job in queue.dropped] == dropped
+    assert reason(refusal) == (None if dropped else "queue_full")
+    assert queue.num_waiting + len(queue.late.jobs) == 4

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from collections import Counter
+
 from drlctl.runtime.core.reports.state_notes import CALM_S, StateNotes
 
 
@@ -35,3 +37,27 @@ def test_a_decision_beyond_the_privacy_limit_is_logged_once() -> None:
         "decisions that exceed max_similarity are not carried out"
     ]
     assert texts(notes, 2.0, over_max_similarity=9) == []
+
+
+def test_failed_requests_are_summed_up_at_most_every_ten_seconds() -> None:
+    notes, counters = StateNotes(), Counter[str]()
+    for at_s, new, details in (
+        (20, {"failed_late": 1, "refused_wait": 1}, []),
+        (
+            21,
+            {"failed_internal": 1, "refused_rate": 2, "results": 1},
+            [{"failed_internal": 1, "refused_rate": 2}],
+        ),
+        (30, {"failed_internal": 3}, []),
+        (31, {"failed_internal": 1}, [{"failed_internal": 4}]),
+    ):
+        counters.update(new)
+        assert [note.details for note in notes.check(counters, at_s)] == details
+
+
+def test_the_log_says_when_the_fallback_takes_over_and_when_it_stops() -> None:
+    notes, counters, details = StateNotes(), Counter[str](), []
+    for requests, fallbacks in ((4, 0), (4, 2), (4, 3), (4, 4), (0, 0), (4, 1), (4, 0), (4, 0)):
+        counters.update(requests=requests, fallbacks=fallbacks, drift=fallbacks)
+        details.append([note.details for note in notes.check(counters, 0.0)])
+    assert details == [[], [], [{"drift": 3}], [], [], [], [{}], []]

@@ -90,3 +90,10 @@ def test_each_device_learns_the_load_of_the_others() -> None:
     ] == pytest.approx([0.5, 0.3])
     assert down.measure_others_load(b"a", 0.6, is_probe=True) == pytest.approx(0.5)
     assert down.measure_others_load(b"a", 1.0, is_probe=False) == 0.0
+
+
+def test_the_means_recover_from_a_gap_and_a_rate_of_zero() -> None:
+    trends = Trends()
+    for value in (0.0, 0.0, *[1.0] * 400):
+        trends = advance_trends(trends, value, value, 0.0, 0.0)
+    assert (trends.gap_s, trends.uplink_bytes_per_s) == pytest.approx((1, 1), rel=0.01)

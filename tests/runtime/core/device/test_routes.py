@@ -1,0 +1,105 @@
+"""Tests of a device's views of its routes, and of its choice among them."""
+
+from __future__ import annotations
+
+import pytest
+from msgspec.structs import replace
+
+from drlctl.runtime.core.device.machine import DeviceMachine
+from drlctl.runtime.core.peers.connection import Connection
+from drlctl.runtime.core.peers.table import Peer
+from drlctl.runtime.core.policy import RequestLimits
+from drlctl.runtime.core.routes import Routing
+from drlctl.runtime.messages import NodeTelemetry, Observation, Pong, Speed
+from drlctl.runtime.messages.telemetry import CapacityReport
+from drlctl.site.site_config import read_limits
+from tests.support.core.devices import ON_DEVICE, ON_EDGE
+from tests.support.core.machines import decision, make_device, submit, tiny_manifest
+from tests.support.core.parts import HALF_SPEED, report_servers
+
+EDGE = NodeTelemetry(tier="edge", slowdown=1.0, speeds={tiny_manifest().version: HALF_SPEED})
+
+
+def make_two_routes(
+    *nodes: NodeTelemetry, routing: Routing = "price"
+) -> tuple[DeviceMachine, Peer]:
+    """A device with a home edge, and its second route, which reports these nodes."""
+    device = make_device(fallback=lambda _: ON_EDGE, routing=routing, max_in_flight=9)
+    report_servers(device, EDGE, NodeTelemetry(tier="cloud"))
+    other = Peer(Connection(0.1, 1.0, b"other"))
+    device.node.peers.add_route(other)
+    other.connection.resume(Pong(sequence=0, nodes=nodes), 0.02, 1.0)
+    return device, other
+
+
+def observe(device: DeviceMachine, request_id: int = 1, deadline_s: float = 1.0) -> Observation:
+    device.handle(submit(request_id, 1.0, deadline_s=deadline_s))
+    return device.requests[request_id].observation
+
+
+def test_on_the_direct_route_the_cloud_stands_in_for_the_edge() -> None:
+    cloud = replace(
+        EDGE, tier="cloud", speeds={tiny_manifest().version: Speed((("fp32", 0.5),))}, cores=4
+    )
+    device, other = make_two_routes(cloud)
+    seen = observe(device)
+    assert (seen.route, seen.nodes[2].reachable) == ("other", False)
+    assert (seen.nodes[1].time_factor, seen.nodes[1].cores, seen.nodes[1].age_s) == (0.25, 4, 0.01)
+    assert other.attempts[1].plan.decision.cuts == (0, 0)
+
+
+@pytest.mark.parametrize("fault", ["", "lost", "failing"])
+def test_a_faster_edge_gets_the_request_unless_it_is_lost_or_failing(fault: str) -> None:
+    device, other = make_two_routes(replace(EDGE, time_factor=0.1), NodeTelemetry(tier="cloud"))
+    if fault == "lost":
+        other.connection.mark_lost("test")
+        device.node.peers.up.servers["edge"] = replace(EDGE, backlog_s=0.5)
+    elif fault == "failing":
+        other.breakers.note_failure("edge", 1.0, is_lost=True)
+        device.node.peers.up.servers["edge"] = replace(EDGE, backlog_s=5.0)
+    assert observe(device).route == ("" if fault else "other")
+
+
+def test_requests_that_wait_for_a_route_count_as_outstanding_on_it() -> None:
+    device, other = make_two_routes(EDGE, routing="least-outstanding")
+    for request_id in range(5):
+        device.handle(submit(request_id, 1.0, replace(ON_EDGE, route="other")))
+    assert (len(other.attempts), device.dispatcher.count_waiting(other)) == (3, 2)
+    assert [observe(device, request_id).route for request_id in range(5, 9)] == [""] * 4
+
+
+@pytest.mark.parametrize(
+    ("cuts", "usual"), [((0, 3), (0.0962, 0, 0)), ((0, 1), (0.092, 176, 0.021))]
+)
+def test_the_router_learns_the_usual_request(
+    cuts: tuple[int, int], usual: tuple[float, ...]
+) -> None:
+    device, _ = make_two_routes(EDGE)
+    device.handle(submit(1, 1.0, decision(cuts)))
+    found = device.observer.routes._router.usual
+    assert (found.edge_s, found.wan_bytes, found.cloud_s) == pytest.approx(usual)
+
+
+@pytest.mark.parametrize(("deadline_s", "is_hidden"), [(0.07, True), (0.05, False)])
+def test_a_failing_edge_is_hidden_only_if_the_device_can_be_on_time(
+    deadline_s: float, *, is_hidden: bool
+) -> None:
+    device = make_device(asks=True)
+    report_servers(device, EDGE)
+    device.node.peers.upstream.breakers.note_failure("edge", 1.0, is_lost=True)
+    device.handle(submit(0, 1.0, ON_DEVICE, deadline_s=0.04))
+    assert observe(device, deadline_s=deadline_s).nodes[1].reachable != is_hidden
+
+
+@pytest.mark.parametrize("may_degrade", [False, True])
+def test_the_observation_has_the_contention_and_the_pressure_of_the_route(
+    *, may_degrade: bool
+) -> None:
+    limits = read_limits("lossy.under_pressure = ['all']") if may_degrade else RequestLimits()
+    device = make_device(asks=True, limits=limits)
+    capacities = {tiny_manifest().version: CapacityReport(1, 1, 1, pressure=0.5)}
+    cloud = NodeTelemetry(tier="cloud", num_waiting=20, capacities=capacities)
+    report_servers(device, replace(EDGE, num_waiting=10), cloud, others_shares=(0.5, 0.5))
+    seen = observe(device)
+    assert seen.contention == pytest.approx((1.0, 0.0, 3.0))
+    assert seen.pressure == (0.5 if may_degrade else 0.0)
