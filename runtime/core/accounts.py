@@ -20,6 +20,7 @@ from typing import Annotated
 from drlctl.runtime.messages.goals import GoalName, Goals, GoalState, GoalView
 from drlctl.runtime.messages.telemetry import MAX_PRICE
 
+# The tuning constants are judgements, and do not come from measurements.
 NUM_SLOTS = 30
 """The number of slots in which a period is counted, such as the days of a month.
 
@@ -31,28 +32,28 @@ USABLE_SHARE = 0.98
 LAST_SHARE = 0.04
 """Over this share of a budget before the stop, the price rises to its maximum.
 
-So the policy saves before the device has to stop. A much larger share would raise the price even
-while the device spends at `STEADY_PACE`.
+So the policy saves before the device has to stop. The share fits into the gap between `STEADY_PACE`
+and the stop, so steady spending never enters it.
 """
 STEADY_PACE = 0.9
 """The rate at which debt is paid off without the goal `in_time`, in budgets per period.
 
-It is a little below `USABLE_SHARE` - `LAST_SHARE`, so that steady spending stays clear of the stop.
-A much lower pace would leave the budget unused.
+It is a little below `USABLE_SHARE` - `LAST_SHARE`, so that steady spending uses most of the budget
+and still stays clear of the stop.
 """
 CAREFUL_PACE = 0.75
 """The same rate with the goal `in_time`. It is lower, to save a reserve for times with misses."""
 RESERVE_PACE = 6.0
 """At the highest price of a miss, this many times the reserve is added to `CAREFUL_PACE`.
 
-With a much lower pace, the reserve would be released too slowly to prevent misses. With a much
-higher one, a single bad spell would use it up.
+That releases the reserve with a time constant of a sixth of the period: soon enough to prevent
+misses, while one bad spell leaves some of it.
 """
 MOST_DEBT = 0.04
 """The debt at which a price reaches its maximum, as a share of the budget.
 
-With much less, each burst would swing the price. With much more, the device would overspend for
-long before the price responds.
+In a month, that is about a day's allowance. Bursts within a day then move the price gradually, and
+no device overspends by more before it pays the full price.
 """
 BYTE_PRICE = 1e-9
 """A byte costs `BYTE_PRICE` times (`BYTE_RANGE` ** d - 1), for a relative debt d in 0..1.
@@ -81,22 +82,21 @@ LEAST_JOULES = 1e-9
 AIMED_MISSES = 0.25
 """A device aims at this share of the allowed misses.
 
-They come in bursts, so with a share near 1 the next burst would violate the goal. A much smaller
-share would keep misses expensive when the goal is safely met.
+Misses come in bursts, and the other three quarters are kept for those.
 """
 MOST_MISSES = 20.0
 """The largest debt, in misses.
 
-With much less, a few misses would swing the price. With much more, it would rise slowly in a burst,
-and stay high for long after an outage.
+Each miss then raises the price by about a quarter. The cap also limits how long the price stays
+high after an outage.
 """
 MISS_RANGE = 100.0
 """At the largest debt, a miss costs this many times its usual cost, to outweigh the other costs."""
 HIGH_DEBT = 0.9
 """A goal is at risk once its debt reaches this share of the maximum.
 
-Its price can then hardly rise further. A much lower share would warn while the price still keeps
-the goal. The goal `in_time` must also have used half of its misses.
+From there on the price has little room left to rise, so it may no longer keep the goal. The goal
+`in_time` must also have used half of its misses.
 """
 HEARTBEAT_BYTES = 1300.0
 """The modelled traffic of a ping with its reply."""
@@ -104,7 +104,7 @@ CONTROL_SHARE = 0.025
 """The share of a traffic budget for each kind of control message.
 
 Heartbeats, probes, reports and the requests in reports each get about this much, which leaves nine
-tenths for inference. With much less, the device would be slow to notice changes of its link.
+tenths for inference.
 """
 
 

@@ -21,29 +21,30 @@ import numpy as np
 from drlctl.runtime.core.latency import Estimate
 from drlctl.runtime.inference.tenancy import Refusal
 
+# The tuning constants are judgements, and do not come from measurements.
 USABLE_SLACK = 0.9
 """The share of its slack for which a request may wait.
 
-The rest is a reserve for durations that are longer than expected. At 1, many admitted requests
-would be late in overload. A much smaller share would refuse requests that could be on time.
+The last tenth absorbs durations that are longer than expected. It is kept small because it also
+refuses some requests that would have been on time.
 """
 CURRENT_S = 1.0
 """Measured durations older than this are no reason to refuse a request.
 
-So a node that refuses everything tries again. With a much longer time it would stay unused after it
-has recovered. With a much shorter one, measurements would expire between two requests.
+A node that refuses everything measures nothing, so this is how it finds out that it has recovered.
+Under load, many jobs end within a second and keep the measurement current.
 """
 SMOOTHING = 0.2
 """The weight of the latest computation in the measured slowdown.
 
-The average spans about five computations. A much larger weight would pass their noise on to
-refusals, and a much smaller one would be slow to show that the host has become busy.
+The average spans about five computations, which evens out single ones and still shows a busy host
+within a few requests.
 """
 STALL_S = 0.05
 """A delay up to this long counts as a stall of the host, and not as a sign that the host is slow.
 
-With a much shorter time, any hiccup during a short job would inflate the expected waits. With a
-much longer one, a host that has really become slow would be noticed late.
+The operating system pauses a process for milliseconds now and then. For a short job that is a
+multiple of its duration, which must not inflate the expected waits.
 """
 ROUNDING_S = 1e-9
 """Differences up to this are rounding errors. It is far below any real duration."""

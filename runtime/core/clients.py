@@ -12,11 +12,12 @@ import math
 from collections import OrderedDict
 from dataclasses import dataclass, field
 
+# The tuning constants are judgements, and do not come from measurements.
 MAX_CLIENTS = 1024
 """The most clients that a node remembers.
 
 Each connection is a new client, so without a limit they would fill the memory. The one that has
-been silent for longest is removed first. A much lower limit would remove active clients.
+been silent for longest is removed first, which is rarely an active one.
 """
 NUM_NUMBERS = 4 * MAX_CLIENTS
 """The size of the range of client numbers.
@@ -27,9 +28,8 @@ requests end before its number is reused.
 PRESENT_S = 10.0
 """A client counts as present for this long after each request.
 
-While it is present, another client's new episode does not reset the state that they share. A much
-shorter time would allow that between two of its requests. With a much longer one, a client that has
-left would still affect new episodes.
+While it is present, another client's new episode does not reset the state that they share. The time
+spans the usual gaps between requests, and is soon over for a client that has left.
 """
 
 

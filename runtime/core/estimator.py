@@ -56,11 +56,13 @@ class ServerWork(msgspec.Struct, frozen=True):
 
 NOTHING_AHEAD = WorkAhead()
 NO_WORK = ServerWork()
+
+# The tuning constants are judgements, and do not come from measurements.
 LARGE_RESPONSE_BYTES = 1 << 20
 """Above this size, a response would block a slow downlink for too long to be simply tried.
 
-Smaller responses are tried, which measures the downlink. With a much lower limit, a mere guess of
-its rate could keep ordinary requests on the device.
+A mebibyte takes about a second at 8 Mbit/s. Smaller responses are tried, which measures the
+downlink, so that a guess of its rate never keeps ordinary requests on the device.
 """
 DOWNLINK_FACTOR = 2.0
 """For a large response, an unmeasured downlink is taken to be this many times the uplink's rate.

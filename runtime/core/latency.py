@@ -14,8 +14,8 @@ from dataclasses import dataclass
 SAFETY = 1.15
 """An attempt is safe only if it is on time even with this factor on its expected latency.
 
-Near 1, small errors of the estimate would become misses. With a much larger factor, credits would
-pass over old requests that can still be on time.
+The errors of an estimate grow with its length, and this margin keeps them from becoming misses. Its
+price is that a credit may pass over an old request that would just have been on time.
 """
 SAFETY_SHARE = 0.1
 """A safe attempt also has this share of its deadline to spare.
@@ -25,28 +25,27 @@ It protects short attempts, for which `SAFETY` adds almost no time, and has the 
 LEAD_S = 0.02
 """A server or link gets its next attempt this long before it would run out of work.
 
-That covers the handling of messages. With much less, it would idle between attempts. With much
-more, attempts would queue there, and not on the device, where they can still go elsewhere.
+That covers the handling of messages, so that it does not idle between attempts. Any further waiting
+is better done on the device, from where an attempt can still go elsewhere.
 """
 MAX_WINDOW = 256
 """The most attempts in flight to a server. It matters only for attempts with almost no work."""
 STALL_S = 0.2
 """A server whose reply is this late gets no further attempts.
 
-With a much shorter time, jitter would pause a healthy link. With a much longer one, attempts would
-pile up on a link that has stalled.
+It is several times the jitter of a healthy link, and short enough that few attempts pile up on one
+that has stalled.
 """
 BACKUP_RESERVE = 1.25
 """The factor on the time of a backup, for a device that is slower than expected.
 
-Near 1, backups would often just miss the deadline. With a much larger factor, many would start
-needlessly early.
+A backup starts near its last moment, so without a reserve any delay would make it late. Each
+increase starts more backups that turn out to be needless.
 """
 OVERDUE = 1.5
 """An attempt is overdue after this multiple of its expected latency, plus `OVERDUE_S`.
 
-Near 1, many attempts that are merely a little slow would be hedged. With a much larger factor, the
-deadline would pass first.
+A hedge doubles the work, so attempts that are merely a little slow do not get one.
 """
 OVERDUE_S = 0.03
 """The fixed part of that time, so that jitter does not make very short attempts overdue."""

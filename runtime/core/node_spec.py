@@ -77,6 +77,8 @@ def describe_other_version(holder: str, model: str, got: str, expected: str) -> 
 
 DEVICE, EDGE, CLOUD = range(3)
 """Indices into TIERS."""
+
+# This value is a judgement, and does not come from a measurement.
 MAX_PLANS = 1024
 """The most plans that a model keeps.
 

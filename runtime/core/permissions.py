@@ -49,11 +49,12 @@ from drlctl.runtime.messages import (
 
 log = logging.getLogger(__name__)
 
+# This value is a judgement, and does not come from a measurement.
 MAX_LOGGED = 1000
 """The most refusal reasons that are logged.
 
 They can contain text from the sender, who could otherwise fill the disk. Later reasons are not
-logged at all, so a much lower limit could hide a real misconfiguration.
+logged at all, so the limit is far above what misconfigured members produce.
 """
 _FROM_CLIENTS = (Join, Enrolment, Reply, Gossip, PeerState)
 """Training messages whose field `client` is the name of the sender."""

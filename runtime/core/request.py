@@ -17,11 +17,12 @@ from drlctl.runtime.messages import Span, Status, Tier
 from drlctl.runtime.messages.common import OmittedOutputs, Reused, WantsObjects
 from drlctl.runtime.transport.codecs.payload import NO_PAYLOAD, Payload
 
+# The tuning constants are judgements, and do not come from measurements.
 PATIENT_FACTOR = 2.0
 """A request may overtake another whose deadline is more than this many times as long.
 
-Near 1, requests with almost equal deadlines would overtake each other. With a much larger factor,
-urgent requests would wait behind patient ones.
+Overtaking is for different kinds of work, such as a camera beside a batch job. Requests with
+similar deadlines are served well by the earliest deadline first.
 """
 LONGEST_S = 1e9
 """Longer deadlines are cut to this, so that sums of times stay finite."""

@@ -31,11 +31,12 @@ from drlctl.runtime.transport.tcp_model import hash_to_fraction
 Routing = Literal["home", "round-robin", "least-outstanding", "two-choices", "c3", "price"]
 ROUTINGS: tuple[Routing, ...] = get_args(Routing)
 HOME, ROUND_ROBIN, LEAST_OUTSTANDING, TWO_CHOICES, C3, PRICE = range(len(ROUTINGS))
+
+# The tuning constants are judgements, unless they name a measurement or a source.
 SMOOTHING = 0.1
 """The weight of the latest request in a moving average, which so covers about ten requests.
 
-With a much larger weight one odd request would change the route, and with a much smaller one the
-router would be slow to follow the policy.
+That is few enough to follow a change of the policy, and one odd request rarely changes the route.
 """
 
 # The next four constants of the rule `price` come from simulated fleets of 4 to 64 devices. Other
@@ -52,7 +53,7 @@ At 0, all devices would rush to the edge that has last reported the shortest que
 SPREAD = 8.0
 """The scale of the random term, in compute times of a usual request.
 
-It spreads a crowd over the edges. A much larger one would drown the differences between routes.
+It spreads a crowd over the edges, and fades out for a device that is alone.
 """
 
 MOST_CLOUD_SHARE = 0.5

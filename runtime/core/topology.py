@@ -51,11 +51,12 @@ UNPROFILED_KEYS = (
 A profile has the costs of one request alone.
 """
 
+# The tuning constants are judgements, and do not come from measurements.
 MISSED_PERIODS = 3.2
 """The default silence after which a node is lost, in periods of heartbeats.
 
-Three heartbeats are then missing, and the third is late. With much less, one delayed packet would
-lose a node. With much more, requests would wait long for a node that has gone.
+Three heartbeats are then missing, and the third is late by a fifth of a period. So one delayed
+packet loses no node, and at the default period a real loss shows within a third of a second.
 """
 MOST_DEVICES = 4096
 """The most devices in a topology, and the most nodes in a group.

@@ -28,6 +28,7 @@ from drlctl.runtime.inference.calibration import (
 )
 from drlctl.runtime.transport.codecs.payload import unpack
 
+# The tuning constants are judgements, and do not come from measurements.
 DELIVERY_SHARE = 0.1
 """A kept response is delivered when this share of the deadline is left.
 
@@ -39,16 +40,16 @@ MIN_DELIVERY_S = 0.01
 RATE_STEP = 0.02
 """The policy gets escalation rates that are rounded to multiples of this.
 
-Each change costs it some milliseconds, and with much finer steps noise would cause changes. Much
-coarser steps would distort the predicted cost of a cascade.
+Each change costs it some milliseconds, so noise should cause none. Rounding moves a rate by at most
+one percentage point, which hardly affects the predicted cost of a cascade.
 """
 MIN_UPDATE_S = 2.0
 """The least time between two updates of those rates, which keeps their cost small."""
 MAX_AGE_S = 60.0
 """After so long without a cascade, the policy assumes the rates of the build again.
 
-So it retries a cascade that it has given up. With a much shorter time it would keep retrying one
-that does not pay, and with a much longer one it would be slow to notice easier inputs.
+So it retries a cascade that it has given up, and notices easier inputs. If the cascade still does
+not pay, that costs some first steps once a minute.
 """
 
 

@@ -54,23 +54,24 @@ from drlctl.runtime.core.request import Attempt, Failed, Request, Response
 from drlctl.runtime.messages import TIERS
 from drlctl.runtime.messages.common import LossLevel
 
+# The tuning constants are judgements, and do not come from measurements.
 LAST_SHARE = 0.1
 """With this share of its deadline left, a request is decided even without a credit.
 
-A much larger share would bind requests to machines that are still full. A much smaller one would
-leave no time for this last try.
+Until then it keeps the choice of the machine that becomes free first. The last tenth leaves a fast
+machine time for one try.
 """
 LONG_OUTAGE_S = 30.0
 """No request waits for a server that has been silent for longer than this.
 
-It lets requests wait out a short outage. With a much larger value, they would keep waiting for a
-server that is gone, although the device could try them.
+A restart or a handover is over sooner, so requests can wait it out. After that the server is
+probably gone, and the device should try them itself.
 """
 NUM_SCANNED = 16
 """The number of requests at each end of a long queue that compete for a credit.
 
-It bounds the work for each event, because each of them may need a new estimate. With far fewer,
-the scan would more often miss the oldest request that is still safe.
+It bounds the work for each event, because each of them may need a new estimate. The ends matter
+most: they have the oldest request that is safe, and the newest.
 """
 NUM_LATE_SCANNED = 4
 """The number of late requests, oldest first, that compete for a credit.

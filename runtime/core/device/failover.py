@@ -42,11 +42,12 @@ from drlctl.runtime.messages import TIERS, Decision, Status
 from drlctl.runtime.messages.common import LossLevel
 from drlctl.runtime.transport.codecs.payload import IDENTITY
 
+# The tuning constants are judgements, and do not come from measurements.
 LEAST_ACCURACY_SHARE = 0.8
 """A backup is at least this accurate, relative to the best variant.
 
-A much lower share would trade a late response for one that is often wrong, and a share near 1 would
-leave no faster backup. Graceful degradation has its own limit instead.
+That usually admits quantised variants and late exits, and rules out those that would trade a late
+response for one that is often wrong. Graceful degradation has its own limit instead.
 """
 MAX_SENDS = 2
 """The most attempts of a request on servers.

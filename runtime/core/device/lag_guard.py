@@ -13,18 +13,19 @@ import math
 
 from drlctl.runtime.core.admission import STALL_S
 
+# The tuning constants are judgements, and do not come from measurements.
 TARGET_SHARE = 0.1
 """The share of its deadline for which a request may wait for the loop, each time that it passes.
 
-It passes several times, so a much larger share would use up the deadline. A much smaller one would
-shed requests that can be on time.
+It passes several times, and these waits together must leave most of the deadline for the work.
 """
 MIN_TARGET_S = 0.01
 """A shorter wait never counts as too long, because it is usual on a busy host at any load."""
 STANDING_SHARE = 0.7
 """A queue is a standing one if requests have waited in it for this share of the recent time.
 
-With a much smaller share, a burst would shed requests. Near 1, shedding would begin late or never.
+Bursts that use half of the loop's capacity stay below it, and a loop that never catches up passes
+it in little more than that time.
 """
 MIN_MEMORY_S = 0.5
 """The recent time is this long, or one deadline if that is longer.
@@ -34,8 +35,8 @@ It is many times `STALL_S`, so that a few pauses of the host do not look like a 
 SATURATED_S = 2.0
 """The loop counts as saturated for this long after a request was shed, and late work waits.
 
-With a much shorter time, late work would take the CPU time that shedding has just freed. With a
-much longer one, it would time out beside an idle loop.
+Otherwise late work would take the CPU time that shedding has just freed. The time bridges the gaps
+between shed requests, and is short beside the usual timeout.
 """
 
 

@@ -17,11 +17,11 @@ import math
 from drlctl.runtime.core.queue.late_queue import QUIET_S, SLACK_SHARE, TRICKLE_SHARE
 from drlctl.runtime.core.request import Attempt
 
+# The tuning constants are judgements, and do not come from measurements.
 PAUSE_FACTOR = 50
 """A miss closes the link to late work for the time of this many transfers.
 
-So late work that causes misses costs at most 2 % of the link's capacity. With a much larger factor,
-a rare miss would hold late work back for long.
+So late work that causes misses costs at most 2 % of the link's capacity.
 """
 LONGEST_PAUSE_S = 3.0
 """The link opens this long after the last miss at the latest.
@@ -31,8 +31,8 @@ Pauses add up, so without a limit late work would still wait long after an overl
 PROTECTED_S = 10.0
 """How long a response that was on time shows that the SLO can be met.
 
-It outlasts a dip or a stall. With a much longer time, late work would keep waiting although no
-request can be on time any more.
+It outlasts a dip or a stall. Once no request has been on time for so long, holding late work back
+helps nobody.
 """
 
 

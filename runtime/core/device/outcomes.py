@@ -54,12 +54,14 @@ NO_RESPONSE = Response(NO_PAYLOAD, 0)
 ReadPrediction = Callable[[Manifest, str, int, Payload], ExitPrediction | None]
 _Kind = tuple[str, str, int, tuple[bool, bool, bool], DecidedBy, Status]
 """Model, variant, exit, the tiers that compute, who decided, and how the request ended."""
+
+# This value is a judgement, and does not come from a measurement.
 MAX_KINDS = 300
 """Largest number of kinds of requests that are counted separately.
 
 Clients may choose decisions, so without a limit they could fill memory, messages and the monitoring
-system. Further kinds count as requests of the variant `other`, without a place, so a much lower
-limit would hide ordinary decisions.
+system. Further kinds count as requests of the variant `other`, without a place. The decisions of a
+policy usually need far fewer.
 """
 
 

@@ -58,16 +58,17 @@ TOO_BUSY = Failed("overload", "the device gets more requests than its CPU can ha
 RETRYABLE_STATUSES = ("deadline", "overload", "peer_lost")
 """The failures that more time may avoid."""
 
+# The tuning constants are judgements, and do not come from measurements.
 LONG_TRANSFER_S = 0.3
 """The expected transfer time above which a request first probes the bandwidth.
 
-For a much shorter transfer, the probe could not save as much time as the request waits for it.
+It is three times the longest wait for the probe, so that a faster link can repay that wait.
 """
 PROBE_WAIT_S = 0.1
 """The longest wait for that probe. A request also waits at most a tenth of its deadline.
 
-It is well below `LONG_TRANSFER_S`, so that the wait can pay off. With a much shorter one, the
-policy would decide before the measurement is back.
+A large probe crosses a link of about 10 Mbit/s in this time. So it is back in time from the fast
+links that it is meant to find.
 """
 
 

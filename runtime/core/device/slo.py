@@ -17,11 +17,12 @@ from drlctl.runtime.core.device.request import DeviceRequest
 from drlctl.runtime.core.machine import NodeMachine
 from drlctl.runtime.messages import Outcome, Status
 
+# This value is a judgement, and does not come from a measurement.
 SHORTEST_SHARE = 0.9
 """A caller's deadline or timeout down to this share of the SLO stands for the SLO.
 
 Frontends subtract their own time, and a client's timer starts before the device's, so a share of 1
-would hide real misses. A much smaller one would blame the device for a caller's short deadlines.
+would hide real misses. A deadline that is shorter by more than a tenth is the caller's own choice.
 """
 OUT_OF_TIME = ("late", "deadline", "overload")
 """The statuses that too short a deadline can cause."""

@@ -17,17 +17,17 @@ from dataclasses import dataclass
 
 from drlctl.runtime.messages import NodeTelemetry, Tier
 
+# The tuning constants are judgements, and do not come from measurements.
 MAX_FAILURES = 3
 """The number of failed requests in a row after which a tier is avoided.
 
-At 1, a single failure would divert other requests from a working tier. With many more, a broken
-tier would fail that many requests first.
+One failure may be due to its input. Three in a row point to the tier, and cost few requests.
 """
 FIRST_PAUSE_S = 0.1
 """How long a tier is avoided at first.
 
-It is short so that a brief fault costs little. Much shorter pauses would let most requests through
-until they have doubled several times.
+It is one default heartbeat period, so that a brief fault costs little. A lasting one reaches the
+longest pause after four more failures.
 """
 LONGEST_PAUSE_S = 1.0
 """The longest pause between two requests that try a failing tier.

@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
+# The tuning constants are judgements, and do not come from measurements.
 FIRST_PATIENCE_S = 3.0
 """How long an edge waits for an address that does not work, before it tries the next.
 
-The wait grows by a second with each address that fails, because a handshake over a slow link takes
-long. A much shorter wait would break off handshakes, and a much longer one would delay the change
-to a working address.
+That is enough for a handshake over an ordinary link. The wait grows by a second with each address
+that fails, because one over a slow link takes longer.
 """
 LONGEST_PATIENCE_S = 15.0
 """The limit to which that wait grows.

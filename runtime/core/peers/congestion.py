@@ -28,7 +28,7 @@ idles.
 GAIN = 0.5
 """The share of its error that the window corrects in one round trip.
 
-Much more would oscillate, and much less would let a queue last for many round trips.
+The effect of a correction shows only a round trip later, so correcting all of it would oscillate.
 """
 SMOOTHING = 0.4
 """The weight of the latest attempt in the mean excess.
@@ -38,50 +38,45 @@ It is large so that a few slow attempts show congestion. At 1, a single one woul
 ERROR_SMOOTHING = 0.125
 """The weight of the latest attempt in the mean error and its deviation, as for RFC 6298's mean.
 
-With a much larger weight, one late response would inflate the reserve. With a much smaller one, the
-reserve would lag behind the link.
+The reserve thus reflects about eight responses, and one late response does not inflate it.
 """
 BASE_MEMORY = 0.02
 """How fast the shortest time on the link moves towards longer ones, for each lone attempt.
 
-At 0, a link that has become slower would seem congested for good. With a much larger value, a
-standing queue would pass for the link's own time.
+Without it, a link that has become slower would seem congested for good. It takes about 50 attempts,
+so that a passing queue is not mistaken for the link's own time.
 """
 EMPTY_SHARE = 0.15
 """Queues below this share of their target count as empty.
 
-The window then doubles in a round trip. With a much larger share it would overshoot the target, and
-near 0 it would recover slowly.
+The window then doubles in a round trip, which is safe only this far below the target.
 """
 JITTER_FROM = 4
 """With fewer than this many other attempts in flight, jitter counts less.
 
 What looks like jitter may then be the queues of other devices, which the window must not tolerate.
-With a much larger number, real jitter would shrink the window.
 """
 OUTAGE_FACTOR = 3.0
 """An attempt that takes this many times its budget has met an outage or a stall, and not a queue.
 
-It leaves the window as it is. A factor near 1 would ignore heavy congestion, and a much larger one
-would let an outage shrink the window.
+It leaves the window as it is, because fewer attempts in flight would not have helped, and would
+only slow the recovery.
 """
 MIN_WINDOW = 0.25
 """The smallest window. Below 1, a device pauses between attempts.
 
 One attempt for each device may be too many for their link. At this value, a pause lasts up to three
-times an attempt's time on the link. Much longer ones would hide that the link is free again.
+times an attempt's time on the link, so a device still notices soon when the link is free again.
 """
 LONE_WINDOW = 3
 """The least window of a server's only device, whose link would otherwise idle between attempts.
 
-It allows for one attempt on the way up, one on the server and one on the way down. A much larger
-window could no longer limit the queue.
+It allows for one attempt on the way up, one on the server and one on the way down.
 """
 SAFE_DEVIATIONS = 3.0
 """The reserve for late responses, in mean deviations of their error.
 
-With much less, attempts that count as safe would often be late. With much more, feasible ones would
-not count as safe.
+If the errors were normally distributed, about one response in a hundred would exceed it.
 """
 MAX_RESERVE_S = 0.08
 """The largest reserve for those deviations.
@@ -98,14 +93,12 @@ scale, ACM Queue 2015 (adaptive LIFO).
 MISS_SMOOTHING = 0.02
 """The weight of one request in the share of misses.
 
-The share spans about 50 requests, and passes OVERLOAD_SHARE at the third miss in a row. With a much
-larger weight, one miss would count as overload.
+The share spans about 50 requests, and passes OVERLOAD_SHARE at the third miss in a row.
 """
 OVERLOAD_SHARE = 0.05
 """Overload counts as lasting while more than this share of the requests miss their deadline.
 
-Attempts then need CLIENT_RESERVE_S. A much smaller share would shed requests after a stray miss,
-and a much larger one would leave moderate overload without the reserve.
+Attempts then need CLIENT_RESERVE_S. That reserve sheds requests, which stray misses do not justify.
 """
 STALE_SHARE = 0.2
 """A congested link is not worth a request that has waited for more than this share of its time.

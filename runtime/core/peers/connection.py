@@ -46,17 +46,19 @@ PROBE = pack([np.zeros(PROBE_BYTES, dtype=np.uint8)])
 PROBE_WIRE_BYTES = count_sealed_bytes(Ping(sequence=0), PROBE)
 LARGE_PROBE = pack([np.zeros(32 * PROBE_BYTES, dtype=np.uint8)])
 """A probe that takes long enough to measure a fast link. See RESOLVED_BYTES_PER_S."""
+
+# The tuning constants are judgements, and do not come from measurements.
 LARGE_PROBE_EVERY_S = 60.0
 """The shortest time between two large probes.
 
-Each costs 128 KiB of traffic, and delays the request that waits for it. With a much longer time, a
-link that has become faster would stay underrated.
+Each costs 128 KiB of traffic, and delays the request that waits for it. Once a minute, that is
+about 2 kB/s on a link that carries large tensors anyway.
 """
 RESOLVED_BYTES_PER_S = 3e5
 """Above this rate, a usual probe takes no longer than a busy device's scheduling delays.
 
-A LAN then looks like 1 MB/s, so the value must be below that. A much lower one would send large
-probes over links that really are slow.
+A LAN then looks like 1 MB/s, so the value must be below that. A link that measures slower still
+really is slow, and a large probe would block it for over 0.4 s.
 """
 MAX_TRANSFERS = 1024
 """The most payloads whose acknowledgements are awaited, because a broken peer may send none.
@@ -67,8 +69,7 @@ missing from the estimate of its queue.
 LONGEST_ROUND_TRIP_S = 30.0
 """A ping without a reply after this time is lost.
 
-Links may take 10 s each way, longer than the timeout of a peer, so a much shorter time would never
-measure them. A longer one only keeps more lost pings in memory.
+It must exceed 20 s, because a link may be configured with a delay of up to 10 s each way.
 """
 
 

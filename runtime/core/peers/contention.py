@@ -21,6 +21,7 @@ from __future__ import annotations
 import math
 from dataclasses import dataclass
 
+# The tuning constants are judgements, unless they name a measurement or a source.
 MEMORY_PERIODS = 8.0
 """Time constant of the means, in periods of heartbeats.
 
@@ -36,7 +37,7 @@ WINDOW_PERIODS = 2.0
 """Length of a window in which nodes are counted, in periods of heartbeats.
 
 With two periods, each window has a heartbeat of every busy node, even if one is delayed. An idle
-node sends so few that it rarely counts, which a much longer window would change.
+node sends so few that it rarely counts.
 """
 
 

@@ -28,11 +28,12 @@ from drlctl.runtime.messages import Leaving, Message
 from drlctl.runtime.transport.codecs.payload import Payload
 from drlctl.runtime.transport.frames import BytesOf, count_sealed_bytes
 
+# The tuning constants are judgements, and do not come from measurements.
 PRESENT_S = 1.0
 """How long a node that will stop waits for a downstream node's ping, from when that is due.
 
-With a much shorter wait, it could stop while a slow node still sends work. With a much longer one,
-a node that has gone would delay the stop.
+A busy node may ping that late and still send work. For one that has gone, the stop is delayed by
+only this second.
 """
 MAX_ARRIVALS = 256
 """The most acknowledgements that wait for one node's next receipt.

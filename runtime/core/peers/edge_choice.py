@@ -58,11 +58,12 @@ from drlctl.runtime.messages import (
 )
 from drlctl.runtime.messages.route_map import IN_USE, MAX_EDGES, READY, SILENT, RouteReport
 
+# The tuning constants are judgements, and do not come from measurements.
 ASK_S = 0.5
 """The time between two offer queries to each edge.
 
-At the start, it is also the wait for the first edge of the configuration. A much shorter time would
-cost traffic. With a much longer one, a device would change edges by outdated offers.
+At the start, it is also the wait for the first edge of the configuration. Offers are needed only
+for a change of edges, so they are five times as rare as the default heartbeats.
 """
 SETTLED_ASK_S = 5.0
 """Replaces ASK_S while a device has only one edge, whose heartbeats show no change.
@@ -89,7 +90,8 @@ device keeps (MAX_EDGES), so that a real site does not reach it.
 SMALL_WORK_S = 1e-3
 """The compute time of the imagined request by which edges are ranked.
 
-It is small so that the round trip and the backlog decide.
+A request without any work would not wait for the backlog. This one does, and adds next to nothing
+of its own.
 """
 UNTRUSTED = "its key lacks the role edge"
 

@@ -25,6 +25,7 @@ from drlctl.runtime.core.peers.link_estimate import (
 from drlctl.runtime.messages import IDLE_PERIOD_S
 from drlctl.runtime.transport.tcp import PAUSE_S, RADIO_START_S
 
+# The tuning constants are judgements, and do not come from measurements.
 QUIET_PERIODS = 2
 """After a silence of this many periods, pings are sent HURRIED times as often.
 
@@ -40,9 +41,8 @@ before the timeout. Many more would only add to the queue of a slow link.
 BUSY_REQUESTS = 4.0
 """A device is busy while it has more requests than this in half of `idle_after_s`.
 
-The count is an exponential average, and only a busy device pings in every period. With a much
-smaller number, a device with rare requests would spend most of its traffic on pings. With a much
-larger one, a device in regular use would decide on old reports.
+The count is an exponential average, and only a busy device pings in every period. By default that
+needs a request every 2.5 s. With rarer ones, a device would send over 25 pings for each.
 """
 PINGS_PER_PROBE = 5
 """The number of pings per probe while the connection rests.

@@ -28,17 +28,18 @@ from drlctl.runtime.transport.rate_filter import (
     estimate_noise_s,
 )
 
+# The tuning constants are judgements, unless they name a measurement or a source.
 PROBE_BYTES = 4096
 """The size of a probe, which is sent only to measure the rate.
 
-One or two packets tell little, and a much larger probe would block a slow link. A payload of this
-size or more counts as large.
+One or two packets tell little, and these three take only a third of a second at 100 kbit/s. A
+payload of this size or more counts as large.
 """
 RETEST_AFTER_S = 0.1
 """A slow transfer is a reason to avoid the link for this time, plus RETEST_FACTOR times its own.
 
-With a much longer time, one stall would keep requests off a working link. With a much shorter one,
-a measurement would expire before the next request could use it.
+In a stream of requests, the next one can still use the measurement. And one stall keeps requests
+off a working link for only a moment.
 """
 RETEST_FACTOR = 2.0
 """The multiple of a transfer's own time, up to CURRENT_S, that is added to RETEST_AFTER_S.
@@ -48,8 +49,8 @@ A slower link is thus tested less often. Near 0, the tests alone would keep it b
 PROBE_AFTER_S = 5.0
 """A rate estimate older than this is measured again with a probe, if the link is idle.
 
-A much shorter time would cost traffic and radio energy. With a much longer one, a policy that
-avoids a slow link would be slow to see it recover.
+A policy that avoids a slow link sends nothing that would show its recovery. Probes at this interval
+do, for less than 1 kB/s.
 """
 CONFIRM_AFTER_S = 0.25
 """Replaces PROBE_AFTER_S after a sudden drop of the rate.
@@ -64,20 +65,19 @@ UNKNOWN_AGE_S = 1e3
 DELAY_MEMORY = 0.05
 """How fast the shortest round trip moves towards longer ones, per ping.
 
-At 0, the estimate would never follow a route that has become longer. With a much larger value,
-jitter and other senders' queues would count as delay.
+It follows a route that has become longer within about 20 pings. Jitter and other senders' queues
+are briefer, so they hardly count as delay.
 """
 EMPTY_FACTOR = 1.25
 """A ping within this multiple of the shortest round trip has met no queue.
 
-It ends a pause for congestion. At 1, jitter would keep almost any ping from doing so. A much larger
-multiple would end pauses while the queue is still there.
+It ends a pause for congestion. The extra quarter allows for jitter, since hardly any ping equals
+the shortest one.
 """
 JITTER_S = 0.05
 """A small payload can take this long on a fast link, so that is no reason for a probe.
 
-With a much shorter time, jitter would cause probes. With a much longer one, small payloads would
-not reveal a drop of the rate.
+Wi-Fi and cellular links delay single packets by tens of milliseconds, whatever their rate.
 """
 PACKET_BYTES = 1500
 """A payload of up to this size counts as a single packet. It is the MTU of Ethernet."""
@@ -89,14 +89,13 @@ It is the default period of Linux's CPU quotas.
 LARGE_LASTS_S = 10.0
 """A payload that is smaller than a probe counts only if there was no larger one for this long.
 
-It is longer than PROBE_AFTER_S, so that small payloads, which tell little, do not count between two
-probes. With a much longer time, they could not correct an outdated rate.
+It is twice PROBE_AFTER_S, so that small payloads, which tell little, do not count between two
+probes. When probes stop, they are better than an outdated rate.
 """
 RESPONSE_LASTS = 20.0
 """A downlink measurement is valid for LARGE_LASTS_S plus this many of its sending times.
 
 Then a request may try a slow link again, so such tries occupy it for at most about 5 % of the time.
-With a much larger number, a link that has recovered would stay unused.
 """
 CLOCK_DRIFT = 5e-4
 """The largest relative difference between the speeds of two clocks.

@@ -33,6 +33,7 @@ from drlctl.runtime.messages import (
 from drlctl.runtime.messages.common import LARGEST
 from drlctl.runtime.transport.codecs.payload import Payload
 
+# This value is a judgement, and does not come from a measurement.
 MAX_ABANDONED = 4096
 """The most abandoned request ids that are remembered: four times the largest `max_in_flight`.
 

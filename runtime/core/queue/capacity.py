@@ -30,6 +30,7 @@ from drlctl.runtime.inference.providers import BACKEND, CPU
 from drlctl.runtime.messages import Speed
 from drlctl.runtime.messages.telemetry import CapacityReport, limit_slowdown
 
+# The tuning constants are judgements, unless they name a measurement or a source.
 HEADROOM = 2
 """The number of workers for each job that the machine computes at full speed.
 
@@ -56,21 +57,19 @@ cause needless tests.
 STALL_FACTOR = 2.0
 """A job that takes more than this many times as long as expected has met a stall of the host.
 
-A stall delays all running jobs, so only the first of them counts as a measurement. A factor near 1
-would discard ordinary slow jobs. A much larger one would count one stall many times.
+A stall delays all running jobs, so only the first of them counts as a measurement. It is the same
+factor at which the slowdown clips a measurement (admission.py).
 """
 PRESSURE_STEP = 0.15
 """What each shed request adds to the pressure, which ranges from 0 to 1.
 
-Seven requests in quick succession bring it to 1. With a much larger step, a single one would look
-like overload. With a much smaller one, devices would learn of an overload late.
+Seven requests in quick succession bring it to 1, and a single one does not look like overload.
 """
 PRESSURE_MEMORY_S = 20.0
 """The time constant with which the pressure fades.
 
-Devices that degrade under pressure can end the shedding that has caused it, so with a much shorter
-memory the overload would soon return. With a much longer one, they would keep degrading long after
-it is over.
+Devices that degrade under pressure can end the shedding that has caused it. The memory keeps them
+degrading for a while, so that the overload does not return at once. After a minute, 5 % is left.
 """
 UNMEASURED = Speed()
 

@@ -17,11 +17,12 @@ from drlctl.runtime.transport.codecs import PACKED, find_codec, is_for_images
 from drlctl.runtime.transport.codecs.payload import IDENTITY, pack
 from drlctl.runtime.transport.frames import HEADER_BYTES, BytesOf, count_sealed_bytes
 
+# The tuning constants are judgements, and do not come from measurements.
 SMOOTHING = 0.2
 """The weight of the latest message in the expected size of compressed tensors.
 
-The average spans about five messages. With a much larger weight, one unusual input would mislead
-the next decision. With a much smaller one, the codec's first guess would linger.
+After ten messages, only a tenth of the codec's first guess is left. One unusual input moves the
+size by a fifth of its difference.
 """
 MAX_RESPONSE_SIZES = 1024
 """The most response sizes that a node remembers.

@@ -12,11 +12,12 @@ import math
 from drlctl.runtime.core.queue.fair_queue import Waiting
 from drlctl.runtime.core.queue.worker_pool import WorkerPool
 
+# The tuning constants are judgements, and do not come from measurements.
 QUIET_S = 2.0
 """After this time without other work, late jobs have the machine to themselves.
 
-A much shorter time would take the gap between two requests for the end of the load. A much longer
-one would let late jobs time out on an idle machine.
+A stream of a request a second or more never leaves such a gap, so it means that the load has ended.
+Late jobs then still have most of the usual timeout left.
 """
 SLACK_SHARE = 0.25
 """The share of the other jobs' slack that a late job may take.

@@ -13,6 +13,7 @@ from dataclasses import dataclass
 from drlctl.runtime.core.queue.fair_queue import FairQueue, Lane, Waiting
 from drlctl.runtime.inference.tenancy import TenancyConfig
 
+# The tuning constants are judgements, and do not come from measurements.
 YIELD_SHARE = 0.75
 """The share of its slack for which a job lets more urgent jobs of other members pass.
 
@@ -22,19 +23,17 @@ job that yields would have no reserve left.
 MAX_YIELD_S = 0.1
 """The longest time for which a job yields like that, however much slack it has.
 
-With a much longer time, a member could take more than its share by setting short deadlines.
+It bounds what a member can gain by setting short deadlines, to half of the default credit.
 """
 OVERLOAD_SHARE = 0.1
 """A member is in lasting overload while more than this share of its recent jobs are shed.
 
-The queue then drops its jobs that would be barely on time. A much smaller share would do that after
-a single refusal, and a much larger one only in extreme overload.
+The queue then drops its jobs that would be barely on time, which a single refusal does not justify.
 """
 SHED_SMOOTHING = 0.05
 """The weight of one job in a member's share of shed jobs.
 
-The share spans about 20 jobs, and passes OVERLOAD_SHARE at the third shed job in a row. With a much
-smaller weight, it would be slow to show both an overload and its end.
+The share spans about 20 jobs, and passes OVERLOAD_SHARE at the third shed job in a row.
 """
 MAX_MEMBERS = 4096
 """The most members whose past service is remembered.

@@ -34,17 +34,16 @@ from drlctl.runtime.core.request import Attempt, Request
 from drlctl.runtime.inference.tenancy import Refusal
 from drlctl.runtime.messages import TIERS
 
+# The tuning constants are judgements, and do not come from measurements.
 MAX_PREEMPTED = 3
 """A patient job that was preempted this often runs to its end, so that it does not starve.
 
-Each preemption discards what the job has computed, so a much larger number would waste work. A
-smaller one makes urgent requests wait for patient jobs more often.
+Each preemption discards what the job has computed, so it wastes at most three times its own work.
 """
 STUCK_S = 1.0
 """A job counts as stuck after this time, plus STUCK_FACTOR times its expected duration.
 
-With a much shorter time, a stall of the host would make short jobs look stuck. With a much longer
-one, a bad input would keep its worker from other requests for that long.
+For a short job, even that multiple is less than a stall of the host, which this second allows for.
 """
 STUCK_FACTOR = 10.0
 """The multiple of its expected duration that a job may take, beyond STUCK_S, before it is stuck.
@@ -55,14 +54,15 @@ cause.
 SINGLE_THREAD_RESERVE = 1.5
 """The factor on a job's time with one thread, when it is compared with the job's deadline.
 
-It is above 1 because busy cores compete for memory bandwidth. With a much larger factor, most jobs
-would get several threads although no cores are spare.
+It is above 1 because busy cores compete for memory bandwidth. It is kept low because a job that
+fails this test takes threads from the others.
 """
 PREEMPTED_FACTOR = 2.0
 """A job that overruns and is preempted counts as this many times as long as it has run.
 
-At 1, the measured slowdown would never show that jobs take longer than the SLO, and each job would
-preempt the one before it. A much larger factor would make the node refuse feasible work.
+Its true duration is unknown, and on average it is taken to be half done. At 1, the measured
+slowdown would never show that jobs take longer than the SLO, and each job would preempt the one
+before it.
 """
 
 

@@ -32,17 +32,18 @@ from drlctl.runtime.inference.batching import DEFAULT_BATCHING, BatchingConfig
 from drlctl.runtime.inference.tenancy import ONE_TENANT, Quota, Refusal, TenancyConfig
 from drlctl.runtime.messages import TenantBacklog
 
+# The tuning constants are judgements, and do not come from measurements.
 LATE_RESERVE = 1.25
 """While others wait, a late job starts only with this multiple of its duration left.
 
-At 1, in overload, each would start at its last moment and time out midway. A much larger multiple
-would drop jobs that could have finished.
+In overload, each would otherwise start at its last moment and time out midway, which wastes the
+worker.
 """
 INTERFERENCE_SHARE = 0.9
 """A job that would lose more than this share of its slack to the running ones waits for them.
 
-It starts when one of them ends. Above 1, jobs would start although they cannot be on time. A much
-smaller share would leave workers idle.
+It starts when one of them ends. The share leaves it the same tenth in reserve as admission control
+does.
 """
 CPU_INTERFERENCE_SHARE = 0.6
 """Replaces INTERFERENCE_SHARE on a CPU.
@@ -53,20 +54,20 @@ ones.
 LASTING_FACTOR = 3.0
 """Overload counts as lasting after this many of a job's time budgets without spare capacity.
 
-Only lasting overload drops the jobs that would be barely on time. A much smaller factor would drop
-them in bursts that the node can work off, and a much larger one would react late.
+Only lasting overload drops the jobs that would be barely on time. All jobs of a single burst end
+within one budget, so a node that stays busy for three is getting more than it can do.
 """
 BATCH_DEVIATIONS = 0.5
 """A batch must be on time even if it takes this many mean deviations longer.
 
-At 0, a batch that grows up to a deadline would often miss it. A much larger reserve would keep
-batches small, and so the throughput low.
+A batch grows up to a deadline, and without a reserve it would miss it half of the time. The reserve
+is small because it costs batch size, and so throughput.
 """
 RESERVE_DEVIATIONS = 2.0
 """The same reserve for a job that takes capacity which others need.
 
-Without it, every job in overload would start at its last moment, and half would be late. A much
-larger reserve would drop jobs that are almost sure to be on time.
+Without it, every job in overload would start at its last moment, and half would be late. It can be
+generous, because another job takes the place of one that is dropped.
 """
 
 

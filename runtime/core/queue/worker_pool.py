@@ -9,17 +9,18 @@ from statistics import median
 from drlctl.runtime.core.latency import LEAD_S
 from drlctl.runtime.core.queue.capacity import Capacity
 
+# The tuning constants are judgements, and do not come from measurements.
 OVERLAP_SHARE = 0.15
 """Jobs count as lone if they overlap for less than this share of their time.
 
-At 0, a busy node would hardly ever have a lone job to measure its slowdown with. With a much larger
-share, waiting for other jobs would count as slowness.
+On a busy node nearly all jobs overlap a little, and it still needs lone ones to measure its
+slowdown. The share bounds how much waiting can count as slowness.
 """
 SERIAL_FROM = 0.8
 """From this serial fraction on, a machine is taken to compute one job at a time.
 
 Jobs then stay in the queue until it is almost free. The value is below 1 because the estimate is
-noisy. A much lower one would hold jobs back from a machine that can overlap them.
+noisy. Such a machine could gain at most a quarter by overlapping jobs.
 """
 HANDOVER_S = 0.002
 """The time in which a job gets from the queue to its worker.

@@ -6,11 +6,11 @@ from drlctl.runtime.core.events import Note
 from drlctl.runtime.errors import OtherVersion
 from drlctl.runtime.messages import IDLE_PERIOD_S
 
+# The tuning constants are judgements, and do not come from measurements.
 KEEP_S = 1.25 * IDLE_PERIOD_S
 """A process is listed for this long after its last unreadable message.
 
-Idle devices send one in each period, so with a shorter time they would come and go. With a much
-longer one, a process that has gone would stay in the status.
+Idle devices send one in each period, and the extra quarter keeps them from coming and going.
 """
 MAX_LISTED = 16
 """The most processes in a status. The one that was heard longest ago gives way.
@@ -20,7 +20,7 @@ A few show what must be upgraded, and a whole fleet would swamp the status.
 MAX_NOTED = 1000
 """The most processes that are logged, so that others cannot fill the disk.
 
-Later ones are not logged at all, so a much lower limit would hide part of a large fleet.
+Later ones are not logged at all, but a thousand lines are enough to show what must be upgraded.
 """
 
 

@@ -12,11 +12,12 @@ from collections.abc import Mapping
 from drlctl.runtime.messages import Tier
 from drlctl.runtime.messages.health import ProblemKind
 
+# The tuning constants are judgements, and do not come from measurements.
 RECENT_S = 60.0
 """The requests of this last stretch of time count as recent.
 
-With a much shorter time, a warning could be gone before anyone sees it. With a much longer one, it
-would outlast its cause.
+A minute is long enough for someone to see a warning, and the warning still ends soon after its
+cause.
 """
 LONGEST_S = 3600.0
 """If fewer than ENOUGH_REQUESTS are recent, those of up to this long ago count too.
@@ -38,8 +39,7 @@ every request for a long time without one.
 FAILED_SHARE = 0.05
 """The share of the recent requests above which failures are reported, unless the SLO allows more.
 
-A much smaller share would warn of the misses in any burst, and a much larger one would hide real
-trouble.
+The misses of a short burst stay below it, and one failure in twenty is enough for users to notice.
 """
 FALLBACK_SHARE = 0.2
 """The share of the recent requests above which fallbacks are reported.
@@ -63,8 +63,8 @@ REMEDIES = {
 SATURATED_SHARE = 0.2
 """Failures are blamed on a device's CPU if more than this share of its requests waited for it.
 
-What they wait for is the event loop. A much smaller share would blame the CPU after one stall, and
-a much larger one would advise more servers where they cannot help.
+What they wait for is the event loop. One stall usually delays fewer than that. The distinction
+matters because more servers cannot help such a device.
 """
 SATURATED = (
     "its own CPU is saturated, so clients on it may count even more misses; reduce the load, or"

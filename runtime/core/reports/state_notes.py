@@ -13,17 +13,16 @@ from pathlib import Path
 
 from drlctl.runtime.core.events import Note, Received
 
+# The tuning constants are judgements, and do not come from measurements.
 FAILURES_S = 10.0
 """The shortest time between two lines about failed requests.
 
-With a much shorter time, an outage would flood the log. With a much longer one, the log would not
-show when the requests failed.
+An outage thus adds six lines a minute, which still show when the requests failed.
 """
 CALM_S = 5.0
 """The time without a refusal after which an overload is over.
 
-It spans several checks, so that an overload that comes in bursts is logged as one. A much longer
-time would merge separate ones.
+It spans several checks, so that an overload that comes in bursts is logged as one.
 """
 FALLBACK_REASONS = ("drift", "no_decision", "bad_decisions", "decision_timeouts")
 """Counters that say why the fallback decided."""

@@ -12,11 +12,12 @@ from typing import Any
 
 from drlctl.runtime.messages import Trends
 
+# The tuning constants are judgements, and do not come from measurements.
 ARRIVAL_SMOOTHING_S = 1.0
 """The time constant T of an observation's `arrival_rate_per_s`.
 
-At each arrival, rate <- rate * exp(-gap / T) + 1 / T. With a much shorter time, the rate would show
-little but the latest arrival. With a much longer one, it would miss bursts.
+At each arrival, rate <- rate * exp(-gap / T) + 1 / T. The rate is thus roughly the number of
+requests in the last second, which shows bursts.
 """
 LONG = 32
 """The number of requests that the averages span. The first requests all have the same weight.
@@ -38,8 +39,8 @@ LEAST_RATE_BYTES_PER_S = 1e-6
 LARGEST_REPORT = 20.0
 """The cap on loads, and on backlogs in seconds.
 
-It keeps one report of a broken edge from staying in the mean for long. A much lower cap would also
-cut off the reports of an edge that is merely overloaded.
+It keeps one report of a broken edge from staying in the mean for long. An edge that is merely
+overloaded sheds requests well before it reports this much.
 """
 
 

@@ -180,6 +180,8 @@ def test_the_price_of_a_tiny_energy_fits_into_a_message() -> None:
     balance = open_accounts(energy_joules=1e-7)
     accounts.charge_energy(balance, 1e-7, is_computed=True)
     assert msgspec.convert(accounts.compute_prices(balance)[2], Price) > 0
+    balance.request_joules = 1e-10
+    assert accounts.compute_prices(balance)[2] == 0, "so little is no measured energy"
 
 
 def test_degraded_responses_leave_the_window_after_a_period() -> None:

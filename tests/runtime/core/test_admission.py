@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from drlctl.runtime.core.admission import CURRENT_S, USABLE_SLACK, SlowdownEstimate, refuse_if_late
+from drlctl.runtime.core.admission import SlowdownEstimate, refuse_if_late
 
 
 @pytest.mark.parametrize(
@@ -12,7 +12,7 @@ from drlctl.runtime.core.admission import CURRENT_S, USABLE_SLACK, SlowdownEstim
     [
         (0.0, 0.2, 0.2, None),  # just in time, without waiting
         (0.0, 0.21, 0.2, "deadline"),
-        (0.1 * USABLE_SLACK, 0.1, 0.2, None),
+        (0.09, 0.1, 0.2, None),
         (0.1, 0.1, 0.2, "wait"),  # in time if everything takes as long as expected
         (0.0, 0.1, -1.0, "deadline"),
     ],
@@ -52,7 +52,7 @@ def test_old_measurements_refuse_nothing() -> None:
         slowdown = SlowdownEstimate(is_fixed=is_fixed)
         slowdown.add(0.05, 0.01, 1.0)
         assert slowdown.estimate_least(1.0) > 1.0
-        assert slowdown.estimate_least(1.1 + CURRENT_S) == is_fixed
+        assert slowdown.estimate_least(2.1) == is_fixed
 
 
 def test_one_quick_computation_ends_a_slow_time_but_is_no_faster_than_the_node_ever_was() -> None:

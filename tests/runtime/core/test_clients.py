@@ -7,7 +7,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from drlctl.runtime.core.clients import MAX_CLIENTS, PRESENT_S, Clients
+from drlctl.runtime.core.clients import Clients
 from drlctl.runtime.core.events import (
     ConnectionChanged,
     Event,
@@ -208,7 +208,7 @@ def test_shared_state_begins_anew_when_nobody_else_is_present() -> None:
     device.handle(msgspec.structs.replace(submit(1, 1.0, decision((3, 3))), peer=B))
     device.handle(computed(1, 1.0, 1.1, [LOGITS]))
     rates = []
-    for at_s in (1.2, 1.2 + PRESENT_S):
+    for at_s in (1.2, 11.2):
         device.handle(start(b"client", at_s))
         device.handle(start(b"client", at_s, decides=True))
         (observation,) = sent(device.handle(submit(2, at_s)), "down")
@@ -306,16 +306,15 @@ def test_clients_are_bounded_and_their_numbers_differ() -> None:
     """The number of known clients is limited, and active ones keep their unique numbers."""
     clients = Clients()
     steady = clients.find(b"steady", 0)
-    for index in range(10 * MAX_CLIENTS):
+    for index in range(10_000):
         new = clients.find(b"%d" % index, 0)
         assert clients.find(b"steady", 0) is steady
         assert new.number != steady.number
 
-    numbers = {
-        clients.find(b"%d" % index, 0).number
-        for index in range(10 * MAX_CLIENTS - 100, 10 * MAX_CLIENTS)
-    }
+    numbers = {clients.find(b"%d" % index, 0).number for index in range(10_000 - 100, 10_000)}
     assert len(numbers) == 100
+    assert len({clients.find(b"new", index).number for index in range(4000)}) == 4000
+    assert clients.find(b"steady", 0) is not steady
 
 
 @pytest.mark.parametrize(

@@ -14,7 +14,16 @@ from drlctl.runtime.messages.goals import DeviceGoals
 from drlctl.runtime.transport import tcp_model
 from drlctl.site.site_config import read_limits
 from tests.support.core.devices import ON_DEVICE, ON_EDGE, outcome_in
-from tests.support.core.machines import LOGITS, computed, make_device, received, runs, submit, tick
+from tests.support.core.machines import (
+    LOGITS,
+    computed,
+    make_device,
+    received,
+    runs,
+    start_episode,
+    submit,
+    tick,
+)
 from tests.support.core.parts import list_work, result_for
 from tests.support.policies.lossy import INT8, OWN
 
@@ -117,3 +126,20 @@ def test_unfinished_requests_count_towards_the_cap_on_degraded_responses() -> No
     device.handle(result_for(3, 1.0))
     balance = device.ledger.balance
     assert (balance.degraded.total, balance.responses.total, device.ledger.has_news) == (1, 4, True)
+
+
+def test_an_episode_begins_with_an_idle_radio() -> None:
+    device = make_budgeted(RadioPower(states=RadioStates(tail_s=3.0, tail_watts=1.0)))
+    device.handle(tick(1.0))
+    device.handle(start_episode(1, 1.0))
+    assert device.outcomes.heartbeat_joules == pytest.approx(3.0, abs=0.01), "of its new probe"
+
+
+def test_only_computed_responses_enter_the_mean_energy() -> None:
+    device = make_budgeted(energy_joules=1e6)
+    device.handle(submit(1, 1.0, ON_DEVICE, deadline_s=0.5))
+    device.handle(tick(1.5))
+    assert (device.ledger.balance.energy.spent.total, device.ledger.balance.request_joules) == (
+        1,
+        0,
+    )

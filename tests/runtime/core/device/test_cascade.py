@@ -210,3 +210,20 @@ def test_the_policy_learns_recent_escalation_rates_outside_episodes(*, has_episo
         device.handle(result(LOGITS, at_s, number))
     rates = [dict(call.args[2]).get(("small", 1)) for call in policy.keep_to.call_args_list[-5:]]
     assert rates == ([None] * 5 if has_episode else [0.24, 0.24, 0.48, 0.48, None])
+
+
+def test_a_cascade_that_the_client_has_chosen_never_delivers_a_risky_response() -> None:
+    device, _ = respond(DEGRADING, given=CASCADE)
+    assert outcome_in(pass_time(device, 1.1, 1.6)).status == "deadline"
+
+
+def test_an_escalation_with_a_kept_response_gets_no_backup() -> None:
+    out = respond(DEGRADING)[0].handle(FAULTS["refused"])
+    assert (runs(out), outcome_in(out).losses) == ([], "small")
+
+
+def test_late_work_after_an_escalation_does_not_repeat_the_first_step() -> None:
+    device, _ = respond(TARGET, grace_s=30.0)
+    out = device.handle(failure_for(1, 1.49, "overload")) + pass_time(device, 1.49, 1.55)
+    assert device.requests[1].is_late
+    assert "small" not in [run.variant for run in runs(out)]

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from unittest.mock import Mock
+
 import msgspec
 import numpy as np
 import pytest
@@ -15,7 +17,6 @@ from drlctl.runtime.core.device.machine import DeviceMachine
 from drlctl.runtime.core.device.outcomes import EndedRequests, read_objects
 from drlctl.runtime.core.events import FrontendFull, Instruction, Received, Send, Source, Stop
 from drlctl.runtime.core.policy import RequestLimits
-from drlctl.runtime.core.reports.trends import ARRIVAL_SMOOTHING_S
 from drlctl.runtime.energy.model import RadioPower, RadioStates
 from drlctl.runtime.inference.tenancy import TenancyConfig, TenantConfig
 from drlctl.runtime.messages import (
@@ -52,7 +53,8 @@ from tests.support.core.machines import (
     tiny_manifest,
     work,
 )
-from tests.support.core.parts import HOSTED, list_work, result_for
+from tests.support.core.messages import VIEW
+from tests.support.core.parts import HOSTED, failure_for, list_work, result_for
 from tests.support.policies.lossy import INT8, OWN
 
 
@@ -470,7 +472,7 @@ def test_arrival_rate_follows_its_definition() -> None:
     for request_id, at_s in enumerate((1.0, 1.5)):
         device.handle(submit(request_id, at_s))
     *_, observation = sent(device.handle(submit(7, 2.0)), "down")
-    decay = np.exp(-0.5 / ARRIVAL_SMOOTHING_S)
+    decay = np.exp(-0.5)
     assert isinstance(observation, Observation)
     assert observation.arrival_rate_per_s == pytest.approx((decay + 1) * decay + 1)
 
@@ -741,3 +743,26 @@ def test_objects_need_an_exit_of_the_model_and_six_columns(
 ) -> None:
     objects = pack([np.zeros((2, width), np.float32)])
     assert (read_objects(tiny_manifest(), "fp32", exit, objects) is not None) == is_valid
+
+
+def test_an_earlier_exit_is_a_loss_and_a_failure_is_neither_correct_nor_wrong() -> None:
+    device = make_device()
+    for request_id in (1, 2):
+        device.handle(submit(request_id, 1.0, decision((0, 3)), label="b", deadline_s=1e300))
+    early = received(Result(request_id=1, exit=0, spans=()), [LOGITS], at_s=1.1, source="up")
+    assert outcome_of(device.handle(early)).losses
+    assert device.requests[2].due_at_s == device.requests[2].expires_at_s == 1 + 1e9
+    assert outcome_of(device.handle(failure_for(2, 1.1, "internal"))).correct is None
+
+
+def test_a_training_job_gets_the_tau_of_a_decision_and_keeps_the_device_awake() -> None:
+    device = make_device(
+        fallback=lambda seen: replace(decision((0, 3)), tau=seen.request_id or None)
+    )
+    job = device.observer.job = Mock(view=lambda _: VIEW, set_tau=Mock(return_value=[]))
+    for request_id in (0, 7):
+        device.handle(submit(request_id, 1.0))
+    job.set_tau.assert_called_once_with(7, 1.0)
+    for at_s in (2.0, 99.0):
+        device.handle(tick(at_s))
+    assert device.node.peers.up.heartbeat.rest_s == 0

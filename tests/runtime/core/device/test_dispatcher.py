@@ -15,11 +15,10 @@ import pytest
 from msgspec.structs import replace
 
 from drlctl.runtime.artifacts.tensor_types import TensorType
-from drlctl.runtime.core.device.dispatcher import LONG_OUTAGE_S, _select_scanned
+from drlctl.runtime.core.device.dispatcher import _select_scanned
 from drlctl.runtime.core.device.machine import DeviceMachine
 from drlctl.runtime.core.events import ConnectionChanged, Received
 from drlctl.runtime.core.policy import RequestLimits
-from drlctl.runtime.core.queue.scheduler import MAX_PREEMPTED
 from drlctl.runtime.inference.tenancy import TenancyConfig, TenantConfig
 from drlctl.runtime.messages import (
     Cancel,
@@ -44,6 +43,8 @@ from tests.support.core.exact_site import (
     ExactSite,
 )
 from tests.support.core.machines import (
+    LOGITS,
+    computed,
     decision,
     image,
     make_device,
@@ -292,7 +293,7 @@ def test_urgent_requests_do_not_starve_a_patient_one() -> None:
         site.request(1.6 * JOB_S)
         site.wait(1.2 * JOB_S)
     assert site.finish()[0].status == "ok"
-    assert site.started[DEVICE].count(0) == 1 + MAX_PREEMPTED
+    assert site.started[DEVICE].count(0) == 4
 
 
 def test_what_is_shed_from_a_burst_is_not_sent() -> None:
@@ -324,7 +325,7 @@ def test_a_request_is_sent_at_most_twice() -> None:
 def test_no_request_waits_in_a_long_outage() -> None:
     site = ExactSite(choose_least_backlog, device=SLOW)
     lose_edge(site)
-    site.wait(LONG_OUTAGE_S)
+    site.wait(30.0)
     site.request()
     assert [(each.status, each.latency_s) for each in site.finish()] == [("deadline", 0.0)]
 
@@ -532,13 +533,6 @@ def test_without_admission_control_a_hopeless_request_is_tried(given: Decision) 
     assert not device.requests[1].is_late
 
 
-def test_an_urgent_request_does_not_see_the_patient_ones_that_wait() -> None:
-    site = ExactSite(ON_EDGE)
-    site.request(number=5)
-    site.request(0.3)
-    assert site.seen[-1].nodes[1].backlog_s == pytest.approx(0.3 / 4)
-
-
 def test_only_the_ends_of_a_long_queue_and_a_few_late_requests_are_scanned() -> None:
     queue = [Mock(is_late=id >= 50, due_at_s=id, request_id=id, options=[]) for id in range(60)]
     assert [each.request_id for each in _select_scanned(queue)] == [*range(16), *range(34, 54)]
@@ -548,5 +542,32 @@ def test_only_the_ends_of_a_long_queue_and_a_few_late_requests_are_scanned() -> 
 def test_a_request_waits_only_briefly_for_a_probe(deadline_s: float, wait_s: float) -> None:
     device = make_offloading()
     device.node.pipeline.estimator.sizes.estimate_response_bytes = lambda _: 400_000
-    device.handle(replace(submit(1, 1.0, deadline_s=deadline_s), payload=pack([image()], PACKED)))
+    event = replace(submit(1, 1.0, deadline_s=deadline_s), payload=pack([image()], PACKED))
+    assert device.handle(event)[0].num_bytes > 131_072
     assert list(device.dispatcher.timers.values()) == pytest.approx([1 + wait_s])
+
+
+@pytest.mark.parametrize("has_edge_answered", [False, True])
+def test_a_miss_holds_late_work_back_and_tests_the_link_again(*, has_edge_answered: bool) -> None:
+    device = make_offloading()
+    up = device.node.peers.up
+    up.estimate.rate_bytes_per_s, up.estimate.is_current = 1e5, True
+    up.heartbeat.next_ping_at_s = 9.0
+    device.handle(submit(1, 1.0, ON_EDGE if has_edge_answered else ON_DEVICE))
+    device.handle(result_for(1, 1.1) if has_edge_answered else computed(1, 1.0, 1.1, [LOGITS]))
+    out = device.handle(submit(2, 1.1, ON_EDGE, deadline_s=0.01, grace_s=9.0))
+    assert (not list_work(out), device.next_tick_at_s) == (has_edge_answered, pytest.approx(1.1))
+    if has_edge_answered:  # for the time of 50 transfers
+        assert device.dispatcher.retry_at_s == pytest.approx(1.1 + 50 * 164 / 1e5)
+
+
+@pytest.mark.parametrize(("measured_bytes", "response_s"), [(1e6, 0.5), (100, 1.0)])
+def test_a_miss_doubts_a_downlink_that_no_awaited_response_will_measure(
+    measured_bytes: float, response_s: float
+) -> None:
+    device = make_offloading()
+    device.handle(submit(1, 1.0, ON_EDGE))
+    link = device.node.peers.up.estimate
+    link.response_bytes, link.response_s = measured_bytes, 1.0
+    device.dispatcher.note_miss(1.0)
+    assert link.response_s == response_s

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 from msgspec.structs import replace
 
-from drlctl.runtime.core.device.lag_guard import SATURATED_S, LagGuard, is_long_lag
+from drlctl.runtime.core.device.lag_guard import LagGuard, is_long_lag
 from drlctl.runtime.core.device.machine import DeviceMachine
 from drlctl.runtime.core.events import Instruction, Tick
 from drlctl.runtime.messages import Cancel, Outcome
@@ -77,8 +77,8 @@ def test_a_shed_request_with_an_slo_is_served_when_the_loop_has_time() -> None:
     assert not send_lagging(device, 1, 2.0, grace_s=30)
     assert not runs(device.handle(received(Cancel(request_id=99), at_s=3.0)))
 
-    assert device.next_tick_at_s <= 2.0 + SATURATED_S
-    assert runs(device.handle(Tick(at_s=2.0 + SATURATED_S)))
+    assert device.next_tick_at_s <= 4.0
+    assert runs(device.handle(Tick(at_s=4.0)))
 
 
 def test_a_lag_is_long_beyond_a_tenth_of_the_deadline_and_10_ms() -> None:

@@ -9,13 +9,23 @@ from drlctl.runtime.core.device.machine import DeviceMachine
 from drlctl.runtime.core.peers.connection import Connection
 from drlctl.runtime.core.peers.table import Peer
 from drlctl.runtime.core.policy import RequestLimits
+from drlctl.runtime.core.request import Failed
 from drlctl.runtime.core.routes import Routing
 from drlctl.runtime.messages import NodeTelemetry, Observation, Pong, Speed
 from drlctl.runtime.messages.telemetry import CapacityReport
 from drlctl.site.site_config import read_limits
 from tests.support.core.devices import ON_DEVICE, ON_EDGE
-from tests.support.core.machines import decision, make_device, submit, tiny_manifest
-from tests.support.core.parts import HALF_SPEED, report_servers
+from tests.support.core.machines import (
+    FixedFallback,
+    computed,
+    decision,
+    features,
+    make_device,
+    pass_time,
+    submit,
+    tiny_manifest,
+)
+from tests.support.core.parts import HALF_SPEED, list_work, report_servers, report_speed
 
 EDGE = NodeTelemetry(tier="edge", slowdown=1.0, speeds={tiny_manifest().version: HALF_SPEED})
 
@@ -60,12 +70,13 @@ def test_a_faster_edge_gets_the_request_unless_it_is_lost_or_failing(fault: str)
     assert observe(device).route == ("" if fault else "other")
 
 
-def test_requests_that_wait_for_a_route_count_as_outstanding_on_it() -> None:
+def test_requests_that_wait_for_a_route_count_as_outstanding_on_it_alone() -> None:
     device, other = make_two_routes(EDGE, routing="least-outstanding")
     for request_id in range(5):
         device.handle(submit(request_id, 1.0, replace(ON_EDGE, route="other")))
-    assert (len(other.attempts), device.dispatcher.count_waiting(other)) == (3, 2)
-    assert [observe(device, request_id).route for request_id in range(5, 9)] == [""] * 4
+    seen = [observe(device, request_id) for request_id in range(5, 9)]
+    assert [each.route for each in seen] == [""] * 4
+    assert (len(other.attempts), seen[0].nodes[1].backlog_s) == (3, 0)
 
 
 @pytest.mark.parametrize(
@@ -103,3 +114,42 @@ def test_the_observation_has_the_contention_and_the_pressure_of_the_route(
     seen = observe(device)
     assert seen.contention == pytest.approx((1.0, 0.0, 3.0))
     assert seen.pressure == (0.5 if may_degrade else 0.0)
+
+
+def test_a_request_at_risk_is_on_one_route_at_a_time() -> None:
+    device, other = make_two_routes(EDGE)
+    report_speed(device, Speed(absent=("fp32",)))
+    out = device.handle(submit(1, 1.0)) + pass_time(device, 1.0, 1.9)
+    assert (len(list_work(out)), other.connection.takes_work) == (1, True)
+
+
+@pytest.mark.parametrize(
+    ("tiers", "sick", "cuts"),
+    [
+        ("edge cloud", "", (1, 2)),
+        ("edge", "", (1, 3)),
+        ("cloud", "", (1, 1)),
+        ("edge cloud", "edge", (1, 1)),
+    ],
+)
+def test_a_refused_request_keeps_its_partition_points_if_the_next_route_can_follow_them(
+    tiers: str, sick: str, cuts: tuple[int, int]
+) -> None:
+    device, other = make_two_routes(
+        *(replace(EDGE, tier=tier) for tier in tiers.split()), routing="round-robin"
+    )
+    device.decider.fallback = FixedFallback(lambda _: decision((1, 2)))
+    device.handle(submit(1, 1.0))
+    device.handle(computed(1, 1.0, 1.01, [features()]))
+    other.breakers.sick = sick.split()
+    request = device.requests[1]
+    request.first.end, request.first.state = Failed("overload", ""), "ended"
+    options = device._flow.failover.list_options(request, [request.first], 1.02)
+    assert [each.plan.decision.cuts for each in options if each.route == b"other"] == [cuts]
+
+
+def test_unsent_bytes_for_an_edge_on_the_same_link_count_on_both_routes() -> None:
+    device, other = make_two_routes(EDGE)
+    device.node.peers.up.on_same_link = [other.connection]
+    device.handle(submit(0, 1.0, replace(decision((1, 3)), route="other")))
+    assert [route.uplink.outstanding_bytes for route in observe(device).routes] == [176, 176]

@@ -143,5 +143,6 @@ def test_a_deadline_just_below_the_slo_counts_and_the_status_has_the_latest_miss
     serve(device, at_s=3.0, took_s=0.1, deadline_s=0.5)
     device.handle(submit(0, 4.0, grace_s=30))
     assert device.status(0, 5.5).goals[0].value == pytest.approx(1 / 3)
+    device.handle(computed(0, 4.0, 5.6, [LOGITS]))
     serve(device, at_s=6.0, took_s=0.4)
     assert list(device.slo.fastest_s.values()) == pytest.approx([0.1])

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from drlctl.runtime.core.events import ConnectionChanged, Send
-from drlctl.runtime.core.peers.connection import MAX_TRANSFERS, Connection
+from drlctl.runtime.core.peers.connection import Connection
 from drlctl.runtime.messages import LinkView, NodeTelemetry, Ping, Pong, Receipt, make_local_id
 from drlctl.runtime.transport.codecs.payload import pack
 from drlctl.runtime.transport.frames import from_frames
@@ -190,7 +190,7 @@ def test_a_sudden_drop_of_the_rate_is_measured_again_soon(second_s: float, num_p
 
 def test_a_peer_that_acknowledges_nothing_fills_no_memory() -> None:
     up = connection()
-    sizes = [give(up, 2**20 + number, 1.0) for number in range(MAX_TRANSFERS + 5)]
+    sizes = [give(up, 2**20 + number, 1.0) for number in range(1024 + 5)]
     assert sum(each.num_bytes for each in up.list_transfers()) == sum(sizes[5:])
 
 
@@ -277,3 +277,24 @@ def test_a_shared_link_counts_the_time_that_jobs_spend_on_it() -> None:
     up = connection()
     up.count_job(400_000, 1.0)
     assert up.view_link(1.0).mean_jobs == pytest.approx(0.4 / 0.8)
+
+
+@pytest.mark.parametrize("has_transfer", [False, True])
+def test_during_a_rest_only_a_moving_payload_counts_as_a_sign_of_life(
+    *, has_transfer: bool
+) -> None:
+    up = connection()
+    up.note_message(1.0)
+    up.set_rest(5.0, 1.0)
+    if has_transfer:
+        give(up, 1, 1.0)
+    up.note_change(ConnectionChanged(source="up", change="moving", at_s=2.0))
+    assert up.heartbeat.heard_at_s == (2.0 if has_transfer else 1.0)
+
+
+def test_the_receipt_in_a_pong_counts_until_a_newer_one_comes() -> None:
+    up, edge = connection(), NodeTelemetry(tier="edge", backlog_s=9.0)
+    up.on_receipt(Receipt(1.0, 0.0, 0, 0.0), 0, 1.0)
+    up.on_pong(Pong(sequence=0, nodes=(edge,), receipt=Receipt(2.0, 0.5, 0, 0.0)), 2.0)
+    up.on_receipt(Receipt(1.5, 0.1, 0, 0.0), 100_000, 2.1)
+    assert up.servers["edge"].backlog_s == 0.5

@@ -4,13 +4,13 @@ from __future__ import annotations
 
 import pytest
 
-from drlctl.runtime.core.peers.downstream import FORGOTTEN_AFTER_S, Downstream
+from drlctl.runtime.core.peers.downstream import Downstream
 
 
 def test_ids_that_no_longer_ping_are_forgotten() -> None:
     down = Downstream()
     for count in range(1, 11):
-        at_s = count * FORGOTTEN_AFTER_S / 2
+        at_s = count * 150.0
         down.register(b"steady", at_s)
         down.register(b"reconnected-%d" % count, at_s)
     assert [send.peer for send in down.leave()] == [b"steady", b"reconnected-9", b"reconnected-10"]

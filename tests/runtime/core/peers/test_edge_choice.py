@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from typing import Any
 
 import pytest
@@ -183,3 +184,19 @@ def test_the_route_map_has_what_is_known_about_each_edge() -> None:
         ("c", "ready", 6.0, 4, 0.5, 0.0, True, 0),
         ("b", "does not answer", 0.0, 0, 0.0, 0.0, False, 0),
     ]
+
+
+def test_a_home_edge_that_loses_the_devices_models_is_left() -> None:
+    chooser = Chooser("ab")
+    for name, models in (("a", {"tiny": "v1"}), ("b", {"tiny": "v1"}), ("a", {})):
+        chooser.offer(name, models=models)
+    assert chooser.routes == "b"
+
+
+def test_a_resting_device_asks_at_once_when_it_loses_its_edge() -> None:
+    chooser = Chooser("a")
+    chooser.offer("a")
+    chooser.peers.up.heartbeat.rest_s = math.inf
+    assert [[query.is_idle for query in chooser.ask(at_s)] for at_s in (1.5, 9.0)] == [[True], []]
+    chooser.peers.up.mark_lost("silent")
+    assert chooser.ask(10.0) + chooser.ask(10.1)

@@ -280,3 +280,17 @@ def test_a_batch_keeps_a_reserve_for_the_spread_of_durations() -> None:
     queue.capacity.slowdown.deviation = 0.5
     offer(queue, [("a", KEY)] * 4, left_s=5.4)
     assert start(queue) == [0, 1]
+
+
+@pytest.mark.parametrize(
+    ("tenants", "admission", "first"), [("a", 1, 1), ("a", 0, 0), ("ab", 1, 0)]
+)
+def test_only_a_lone_tenants_lead_is_dropped_for_a_larger_batch(
+    tenants: str, first: int, *, admission: bool
+) -> None:
+    lanes = tuple(TenantConfig(name=name) for name in tenants)
+    config = TenancyConfig(tenants=lanes, admission=admission, credit_s=0.0)
+    queue = OneModelQueue(100, config, BatchingConfig(max_batch=4))
+    for request_id, left_s in enumerate((1.2, 3.1, 3.1)):
+        offer(queue, [("a", KEY)], left_s, first_id=request_id)
+    assert start(queue)[0] == first

@@ -8,6 +8,7 @@ import pytest
 from msgspec.structs import replace
 
 from drlctl.runtime.core.events import CancelRun, Instruction, fail_job
+from drlctl.runtime.core.queue.scheduler import _make_batch_key
 from drlctl.runtime.inference.batching import BatchingConfig
 from drlctl.runtime.inference.providers import CPU
 from drlctl.runtime.messages import Cancel, Speed
@@ -171,3 +172,30 @@ def test_the_backlog_counts_the_fixed_part_of_a_batch_once() -> None:
     cloud = make_cloud(slowdown=3.0, batching=BatchingConfig(max_batch=2, fixed_fraction=0.25))
     offer(cloud, 1, 2, 3, 4)
     assert cloud.node.scheduler.queue.backlog_s(1.0) == pytest.approx(0.186 * (1 + 1.75 + 0.75))
+
+
+@pytest.mark.parametrize(("provider", "backlog_s"), [(CPU, 0.0), ("cuda", 0.062)])
+def test_a_cancelled_job_frees_a_cpu_at_once_but_not_an_accelerator(
+    provider: str, backlog_s: float
+) -> None:
+    cloud = make_cloud(provider=provider)
+    offer(cloud, 1)
+    cloud.handle(received(Cancel(request_id=1), at_s=1.0))
+    assert cloud.node.scheduler.queue.backlog_s(1.0) == pytest.approx(backlog_s)
+
+
+def test_a_bad_row_of_a_batch_is_not_retried_and_other_sizes_join_no_batch() -> None:
+    cloud = make_cloud(batching=BatchingConfig(max_batch=2, max_hold_s=1.0))
+    (batch,) = offer(cloud, 1, 2)
+    out = cloud.handle(fail_job(batch, "bad_input", "NaN", 1.1))
+    assert [each.status for each in sent(out, "down")] == ["bad_input"] * 2
+    assert _make_batch_key(open_manifest(), replace(batch.rows[0], scale=2.0)) is None
+
+
+def test_a_patient_job_is_not_preempted_for_a_request_that_is_refused() -> None:
+    cloud = make_cloud()
+    offer(cloud, 1, deadline_s=100.0)
+    cloud.handle(computed(1, 1.0, 1.062, [LOGITS]))
+    offer(cloud, 2, at_s=1.1, deadline_s=100.0)
+    assert CancelRun(0) not in offer(cloud, 3, at_s=1.1, budget_s=0.05, deadline_s=0.05)
+    assert cloud.node.scheduler.queue.backlog_s(1.1) == pytest.approx(0.062)

@@ -46,8 +46,9 @@ def test_work_stays_in_the_queue_until_an_accelerator_is_almost_free() -> None:
     starts_s = [pool.find_job_start_s(capacity, work_s, 1.02) for work_s in (0.01, 0.05)]
     assert starts_s == pytest.approx([1.078, 1.068])
     assert pool.estimate_interference_s(make_capacity(2, serial_fraction=1), 1.0, 1.02) == 0
-    capacity.serial_fraction = 0.7
-    assert pool.find_job_start_s(capacity, 0.05, 1.02) == -math.inf
+    for serial_fraction, start_s in ((0.8, 1.068), (0.7, -math.inf)):
+        capacity.serial_fraction = serial_fraction
+        assert pool.find_job_start_s(capacity, 0.05, 1.02) == pytest.approx(start_s)
 
 
 def test_the_next_job_in_an_accelerator_begins_when_the_last_one_ends() -> None:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections import Counter
 
-from drlctl.runtime.core.reports.state_notes import CALM_S, StateNotes
+from drlctl.runtime.core.reports.state_notes import StateNotes
 
 
 def texts(notes: StateNotes, at_s: float, **counters: int) -> list[str]:
@@ -18,8 +18,8 @@ def test_an_overload_has_a_beginning_and_an_end() -> None:
     assert texts(notes, 1.0) == []
     assert texts(notes, 2.0, failed_overload=5) == ["overload: requests are refused"]
     assert texts(notes, 3.0, failed_overload=9) == []
-    assert texts(notes, 3.0 + CALM_S, failed_overload=9) == []
-    assert texts(notes, 3.1 + CALM_S, failed_overload=9) == ["the overload is over"]
+    assert texts(notes, 8.0, failed_overload=9) == []
+    assert texts(notes, 8.1, failed_overload=9) == ["the overload is over"]
     assert "overload: requests are refused" in texts(notes, 30.0, failed_overload=10)
 
 
