@@ -500,6 +500,8 @@ def test_a_node_reports_its_readings_and_logs_its_overload() -> None:
     own = status.telemetry[0]
     assert (own.memory_bytes, own.is_sick, own.num_overruns) == (7, True, 1)
     assert (status.providers, status.emulated) == ({"tiny/fp32": ("cuda",)}, True)
+    for emulation in ({"slowdown": 2.0}, {"has_emulated_link": True}):
+        assert make_node(**emulation).status(0, 1.0).emulated
 
 
 def test_an_edge_passes_on_all_properties_of_a_request() -> None:

@@ -6,7 +6,7 @@ import pytest
 from msgspec.structs import replace
 
 from drlctl.runtime.core.device.machine import DeviceMachine
-from drlctl.runtime.core.events import Event, Tick
+from drlctl.runtime.core.events import Event, Stop, Tick
 from drlctl.runtime.core.policy import RequestLimits
 from drlctl.runtime.energy.model import RadioPower, RadioStates
 from drlctl.runtime.messages import Cancel, StartEpisode
@@ -98,9 +98,11 @@ def test_an_episode_restarts_the_accounts_unless_it_is_an_experiment_on_a_site(
         device.handle(submit(1, 1.0, ON_DEVICE))
         device.handle(computed(1, 1.0, 1.0, [LOGITS]))
         device.handle(received(StartEpisode(seed=1, starts_in_s=0.0), at_s=1.0))
-    balance = device.ledger.balance
-    assert (balance.requests.total, balance.responses.total) == (is_on_site, is_on_site)
-    assert device.node.counters["slo_on_time"] == 2 - is_on_site
+    device.handle(Stop(at_s=1.0))
+    device.handle(submit(2, 1.0))
+    balance, counters = device.ledger.balance, device.node.counters
+    assert (balance.requests.total, balance.responses.total) == (1, is_on_site)
+    assert (counters["slo_on_time"], counters["slo_missed"]) == ((1, 0) if is_on_site else (2, 1))
 
 
 def test_unfinished_requests_count_towards_the_cap_on_degraded_responses() -> None:

@@ -141,6 +141,7 @@ def test_with_degradation_the_first_response_is_on_time_if_no_exact_one_comes(
     )
     assert outcome.breakdown.total_s() == pytest.approx(outcome.latency_s)
     assert not sent(device.handle(result(LOGITS, 1.495)), "down")
+    assert device.ledger.balance.degraded.total == 1
     assert not device.requests
 
 

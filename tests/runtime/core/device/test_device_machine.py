@@ -310,6 +310,7 @@ def test_too_many_in_flight_is_overload_at_once() -> None:
     device = make_device(max_in_flight=1)
     device.handle(submit(1, 1.0, decision((3, 3))))
     assert outcome_of(device.handle(submit(2, 1.0, decision((3, 3))))).status == "overload"
+    assert device.node.counters["refused_queue_full"] == 1
 
 
 @pytest.mark.parametrize(

@@ -301,6 +301,8 @@ def test_what_is_shed_from_a_burst_is_not_sent() -> None:
     site.request(4.5 * JOB_S, number=10)
     num_answered = sum(each.status == "ok" for each in site.finish())
     assert len(site.list_messages(Work)) == num_answered == 4
+    counters = site.device.node.counters
+    assert (counters["results"], counters["failed_overload"], counters["refused_wait"]) == (4, 6, 6)
 
 
 def test_requests_that_wait_for_a_lost_server_go_elsewhere_at_once() -> None:

@@ -533,6 +533,7 @@ def test_a_failover_is_attributed_to_the_fallback_with_its_reason(
     answer(device, 1, status, 1.01)
     outcome = outcome_in(device.handle(computed(1, 1.01, 1.05, [LOGITS])))
     assert (outcome.decided_by, request.reason) == ("fallback", reason)
+    assert not request.payload.frames, "the input is freed at once"
 
 
 def test_a_lost_cloud_is_avoided_at_once_and_the_edge_computes_its_request() -> None:

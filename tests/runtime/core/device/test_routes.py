@@ -11,10 +11,10 @@ from drlctl.runtime.core.peers.table import Peer
 from drlctl.runtime.core.policy import RequestLimits
 from drlctl.runtime.core.request import Failed
 from drlctl.runtime.core.routes import Routing
-from drlctl.runtime.messages import NodeTelemetry, Observation, Pong, Speed
+from drlctl.runtime.messages import NodeTelemetry, Observation, Pong, Span, Speed
 from drlctl.runtime.messages.telemetry import CapacityReport
 from drlctl.site.site_config import read_limits
-from tests.support.core.devices import ON_DEVICE, ON_EDGE
+from tests.support.core.devices import ON_DEVICE, ON_EDGE, outcome_in
 from tests.support.core.machines import (
     FixedFallback,
     computed,
@@ -25,7 +25,7 @@ from tests.support.core.machines import (
     submit,
     tiny_manifest,
 )
-from tests.support.core.parts import HALF_SPEED, list_work, report_servers, report_speed
+from tests.support.core.parts import HALF_SPEED, list_work, report_servers, report_speed, result_for
 
 EDGE = NodeTelemetry(tier="edge", slowdown=1.0, speeds={tiny_manifest().version: HALF_SPEED})
 
@@ -56,6 +56,9 @@ def test_on_the_direct_route_the_cloud_stands_in_for_the_edge() -> None:
     assert (seen.route, seen.nodes[2].reachable) == ("other", False)
     assert (seen.nodes[1].time_factor, seen.nodes[1].cores, seen.nodes[1].age_s) == (0.25, 4, 0.01)
     assert other.attempts[1].plan.decision.cuts == (0, 0)
+    device.node.peers.by_name[b"other"] = other
+    reply = replace(result_for(1, 1.5, Span(compute_s=0.25, dwell_s=0.25)), peer=b"other")
+    assert outcome_in(device.handle(reply)).breakdown.compute_s == (0, 0, 0.25)
 
 
 @pytest.mark.parametrize("fault", ["", "lost", "failing"])
@@ -77,6 +80,7 @@ def test_requests_that_wait_for_a_route_count_as_outstanding_on_it_alone() -> No
     seen = [observe(device, request_id) for request_id in range(5, 9)]
     assert [each.route for each in seen] == [""] * 4
     assert (len(other.attempts), seen[0].nodes[1].backlog_s) == (3, 0)
+    assert [node.num_own for node in seen[1].nodes] == [0, 1, 0]
 
 
 @pytest.mark.parametrize(

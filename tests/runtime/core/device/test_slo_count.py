@@ -86,6 +86,7 @@ def test_refusals_are_misses_unless_the_input_is_bad(device: DeviceMachine) -> N
     device.slo.count_frontend_refusal("bad_input")
     balance = device.ledger.balance
     assert balance.requests.total == balance.misses.total == 2
+    assert device.node.counters["failed_overload"] == 2
 
 
 def test_only_a_changed_slo_starts_a_new_count(device: DeviceMachine) -> None:

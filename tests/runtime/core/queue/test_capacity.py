@@ -171,7 +171,7 @@ def test_a_new_provider_starts_with_its_own_guess(
 
 def test_an_unchanged_speed_keeps_what_jobs_have_shown() -> None:
     capacities = Capacities(make_spec("edge"), HostedModels([HOSTED]))
-    capacities.follow({"v0": HALF_SPEED}, {})
+    capacities.follow({"too large": Speed(absent=("fp32",)), "v0": HALF_SPEED}, {})
     capacities.find_first().add_lone(0.4, 0.1, at_s=1.0)
     capacities.follow({"v0": HALF_SPEED}, {})
     assert capacities.find_first().slowdown.last == pytest.approx(2.4)

@@ -157,13 +157,13 @@ def test_a_wait_inside_an_accelerator_counts_as_queueing() -> None:
     assert cloud.node.scheduler.capacities.find_first().decoding_s == pytest.approx(0.002)
 
 
-@pytest.mark.parametrize(("num_running", "excess_s"), [(0, 0.0), (1, 0.031), (2, 0.0)])
+@pytest.mark.parametrize(("num_running", "excess_s"), [(0, 0.0), (1, 0.093), (2, 0.0)])
 def test_a_job_on_a_free_core_is_expected_to_lose_time_to_the_running_ones(
     num_running: int, excess_s: float
 ) -> None:
     cloud = make_cloud(replace(HALF_SPEED, speedup=1.5), cores=2)
     offer(cloud, *range(num_running))
-    request = make_request(hosted=cloud.node.models.find("tiny"))
+    request = make_request(hosted=cloud.node.models.find("tiny"), scale=3.0)
     assert cloud.node.scheduler.expect_excess_s(request, 1.0) == pytest.approx(excess_s)
 
 

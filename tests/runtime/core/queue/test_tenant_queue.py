@@ -287,7 +287,7 @@ def test_a_job_with_little_slack_waits_for_the_running_one(
     queue = make_real_queue(make_capacity(2, provider, serial_fraction=0.6), admission=False)
     queue.pool.start(queue.capacity, 0.05, 10.0)
     queue.offer_job(job_with_id(1), 0.05, 10.1 + factor * least_slack_s, at_s=10.0)
-    assert queue.backlog_s(10.0) > 0
+    assert queue.list_backlogs()[0].backlog_s == pytest.approx(0.16), "beside the other job"
     assert queue.start(10.0) == ([job_with_id(1)] * (factor > 1), [])
 
 

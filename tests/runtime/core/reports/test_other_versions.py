@@ -17,6 +17,9 @@ def test_few_processes_are_listed_for_a_while_and_many_are_logged_once() -> None
     notes = [others.add(f"pi-{each // 2}", f"pi-{each // 2}", OLDER, 10.0) for each in range(2100)]
     assert [len(each) for each in notes] == [1, 0] * 1000 + [0] * 100
     assert [len(others.list_sentences(at_s)) for at_s in (85.0, 86.0)] == [16, 0]
+    for name in ("pi-1034", "new"):  # the oldest one is heard again, so it stays
+        others.add(name, name, OLDER, 20.0)
+    assert len(others.list_sentences(90.0)) == 2
 
 
 @pytest.mark.parametrize(
