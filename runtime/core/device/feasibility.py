@@ -16,11 +16,10 @@ from drlctl.runtime.core.policy import DevicePolicy
 from drlctl.runtime.messages import Decision, NodeTelemetry
 from drlctl.runtime.messages.goals import InfeasibleSlo
 
-# This value is a judgement, and does not come from a measurement.
 NOISE_FACTOR = 1.2
 """The estimate must exceed the SLO by this factor, because measured speeds vary.
 
-An SLO within a fifth of the estimate may well be met on a quiet host, so it gets no warning.
+Near 1, noise would raise false warnings. A much larger factor would hide SLOs that cannot be met.
 """
 
 

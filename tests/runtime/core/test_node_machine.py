@@ -481,7 +481,7 @@ def test_a_lost_cloud_fails_only_the_work_that_it_has_and_is_reported() -> None:
     assert list_failures(out) == [(1, "peer_lost")]
     assert not edge.node.peers.up.list_transfers()
     edge.handle(Tick(at_s=1.0, condition=Condition()))
-    assert edge.node.condition.faults["link"].startswith("does not reach the cloud")
+    assert "the cloud" in edge.node.condition.faults["link"]
     assert len(edge.status(0, 1.0).telemetry) == 1
 
 

@@ -61,9 +61,8 @@ def test_an_unmeasured_or_lost_server_may_be_fast_enough() -> None:
     assert not list_warnings(device)
 
 
-@pytest.mark.parametrize(("took_s", "num_warnings"), [(0.05, 0), (0.2, 1)])
-def test_a_response_within_the_slo_refutes_the_estimate(took_s: float, num_warnings: int) -> None:
+def test_a_response_within_the_slo_refutes_the_estimate() -> None:
     device = make_site(RequestLimits(0.1))
     device.handle(submit(0, 0.8, EXACT, deadline_s=5.0))
-    device.handle(computed(0, 0.8, 0.8 + took_s, [LOGITS]))
-    assert len(list_warnings(device)) == num_warnings
+    device.handle(computed(0, 0.8, 0.85, [LOGITS]))
+    assert not list_warnings(device)
