@@ -29,17 +29,18 @@ from drlctl.runtime.messages import TIERS, Decision
 from drlctl.runtime.messages.telemetry import CapacityReport
 from drlctl.runtime.transport.frames import HEADER_BYTES
 
+# The tuning constants are judgements, and do not come from measurements.
 SLACK_SHARE = 0.2
 """The share of its slack that a request may lose to others that are computed at the same time.
 
-It limits batches and parallel jobs. The rest of the slack is for waiting. Near 1, the estimate
-would count on batches that end too late. At 0, it would leave cores and batches unused.
+It limits batches and parallel jobs. It is small because a request in a busy queue spends most of
+its slack on waiting.
 """
 LEAST_SERVER_SHARE = 0.05
 """The share of a server that a device gets while clients that are no devices overload it.
 
-Their load varies, so a few requests pass. At 0, one request would block the virtual queue for ever.
-A much larger share would hide the overload.
+Their load varies, so a few requests pass. Without this floor, one request would block the virtual
+queue for ever.
 """
 
 

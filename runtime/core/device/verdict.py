@@ -39,10 +39,11 @@ from drlctl.runtime.transport.codecs.payload import IDENTITY
 from drlctl.runtime.transport.frames import HEADER_BYTES
 from drlctl.runtime.transport.link_rates import FLOOR_BYTES_PER_S
 
+# This value is a judgement, and does not come from a measurement.
 NOISE_FACTOR = 1.2
-"""A time must differ from the SLO by this factor to settle a claim, because measured speeds vary.
+"""A time must differ from the SLO by this factor to settle a claim.
 
-Near 1, noise would make the claims wrong. A much larger factor would settle too few.
+A machine times a model only a few times, and other load on it easily moves that by a tenth.
 """
 SHORTEST_S = 1e-6
 """The least time of a computation, so that every rate is finite."""
