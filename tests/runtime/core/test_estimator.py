@@ -47,6 +47,12 @@ def test_an_attempt_on_three_tiers_waits_for_the_work_ahead_at_each_step() -> No
     assert estimate(make_attempt(make_request(), (1, 3)), WorkAhead(0.5)).arrives_at_s == 1.54
 
 
+def test_each_link_carries_the_tensors_of_its_own_partition_point() -> None:
+    """The header has 160 bytes, the input 4, and the features 16."""
+    found = estimate(make_attempt(make_request(), (0, 2)), WorkAhead())
+    assert (found.uplink_bytes, found.wan_bytes) == (164, 176)
+
+
 def test_a_response_waits_for_those_before_it_on_the_downlink() -> None:
     """It is computed at 142 ms, and the downlink is free at 600 ms."""
     other = make_attempt(make_request(1), arrives_at_s=1.1, response_s=0.5, edge_load_s=0.04)

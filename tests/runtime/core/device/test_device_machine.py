@@ -711,6 +711,14 @@ def test_each_part_of_the_latency_by_hand() -> None:
     assert (*parts.transfer_s, outcome.leakage) == pytest.approx((0.35, 0.2, 1.0))
 
 
+def test_the_bytes_on_the_wan_are_those_that_the_edge_has_counted() -> None:
+    device = make_device()
+    device.handle(submit(1, 1.0, decision((0, 1))))
+    edge = Span(sent_bytes=700, returned_bytes=90)
+    outcome = outcome_of(device.handle(result_for(1, 1.5, edge, Span())))
+    assert (outcome.link_bytes[1], outcome.down_bytes[1]) == (700, 90)
+
+
 def test_the_totals_have_the_latencies_of_responses_and_a_limited_number_of_kinds() -> None:
     totals, plan = EndedRequests(), HOSTED.plan(decision((3, 3)))
     for number in (*range(302), 0):
