@@ -38,7 +38,11 @@ FOLDERS = (
     "docs",
     "examples",
 )
-WRITTEN_BY_READERS = {"photos.py", "frugal.py", "edge_first.py", "shop.toml", "phone.toml"}
+WRITTEN_BY_READERS = {
+    "photos.py", "frugal.py", "edge_first.py", "shop.toml", "phone.toml",
+    "save_samples.py", "classify_video.py",
+    "reinforce.py", "train_seeds.py", "trained.py", "plot_results.py",
+}  # fmt: skip
 """Files that a page tells its readers to write."""
 FOLDER = re.compile(rf"`((?:{'|'.join(FOLDERS)})/[a-z_/]*)`")
 PYTHON_FILE = re.compile(r"`([a-z_0-9/]+\.(?:py|toml))`")

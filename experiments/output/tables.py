@@ -114,4 +114,5 @@ def _escape_latex(text: str) -> str:
     text = make_printable(text)
     text = text.replace("\\", "/").replace("~", " ").replace("^", "")
     text = _SPECIAL.sub(lambda found: f"\\{found[0]}", text)
+    text = text.replace("<", "$<$").replace(">", "$>$")  # the default font has ¡ and ¿ there
     return _MINUS.sub("$-$", text)

@@ -124,6 +124,21 @@ def describe_lost_episodes(summary: Summary) -> list[str]:
     ]
 
 
+def _list_ties(summary: Summary, best: str) -> list[str]:
+    """The policies whose difference from `best` is unclear.
+
+    Only differences from the reference are known.
+    """
+    unclear = [
+        name
+        for name, policy in summary.policies.items()
+        if policy.difference is not None and policy.difference.verdict == "unclear"
+    ]
+    if best == summary.reference:
+        return unclear
+    return [str(summary.reference)] if best in unclear else []
+
+
 def write_headline(summary: Summary) -> str:
     """The verdict of a run. A difference is clear if its 95 % interval does not contain 0."""
     comparison = summary.comparison
@@ -135,6 +150,8 @@ def write_headline(summary: Summary) -> str:
                 f"{cheapest}; there are too few common episodes to compare {summary.learned} with"
                 " the others."
             )
+        if ties := _list_ties(summary, best):
+            return f"{cheapest}, but not clearly cheaper than {' or '.join(ties)}."
         return f"{cheapest}."
 
     verdict = comparison.difference.verdict

@@ -295,6 +295,20 @@ def test_heuristics_alone_are_compared_too(learned: str | None) -> None:
     assert write_headline(summary).startswith("greedy is cheapest")
 
 
+@pytest.mark.parametrize("reference", ["greedy", "mine"])
+def test_the_cheapest_policy_is_not_declared_the_winner_of_a_tie(reference: str) -> None:
+    def compare_with(extra_by_seed: dict[int, float]) -> str:
+        mine = [
+            msgspec.structs.replace(record, cost=record.cost + extra_by_seed[record.seed])
+            for record in three_seeds("mine", NOISE)
+        ]
+        greedy = three_seeds("greedy", NOISE)
+        return write_headline(summary_of(greedy, mine, learned=None, reference=reference))
+
+    assert compare_with({1: -0.1, 2: 0.1, 3: 0.1}).endswith(", but not clearly cheaper than mine.")
+    assert compare_with({1: 0.2, 2: 0.2, 3: 0.2}).endswith(" a request.")
+
+
 def test_without_common_requests_nothing_is_paired() -> None:
     """Without common seeds, there is no comparison."""
     learned_records = [record for record in three_seeds("learned", NOISE) if record.seed == 1]

@@ -54,7 +54,14 @@ def test_nested_values_get_columns_of_their_own() -> None:
 
 @pytest.mark.parametrize(
     ("text", "latex"),
-    [("50%", r"50\%"), ("-1.5", "$-$1.5"), ("cloud-only", "cloud-only"), ("my_rule", r"my\_rule")],
+    [
+        ("50%", r"50\%"),
+        ("-1.5", "$-$1.5"),
+        ("cloud-only", "cloud-only"),
+        ("my_rule", r"my\_rule"),
+        (">SLO", "$>$SLO"),
+        ("<1", "$<$1"),
+    ],
 )
 def test_latex_shows_the_text_itself(text: str, latex: str) -> None:
     """Characters with a meaning in LaTeX are escaped, and only signs become minus signs."""
