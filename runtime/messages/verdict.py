@@ -35,7 +35,10 @@ SERVER_TEXTS: dict[ServerState, str] = {
     "forbidden": "not used, because of the privacy limit",
 }
 REMEDIES: dict[Remedy, str] = {
-    "samples": "To build smaller variants, run: drlctl release --degrade --samples FOLDER",
+    "samples": (
+        "Smaller variants need about 100 samples with varied predictions."
+        " Run: drlctl release --degrade --samples FOLDER"
+    ),
     "degrade": "To allow smaller variants, run: drlctl release --degrade",
     "policy": "To use smaller variants, run: drlctl release --policy pretrained",
     "hardware": "Use a smaller model or faster machines, or raise the SLO with --slo.",
@@ -68,7 +71,7 @@ class DeviceTime(msgspec.Struct, frozen=True, array_like=True):
     max_rate_per_s: NotNegative
     """The most requests per second that the device can compute in this way."""
     agreement: Fraction | None = None
-    """The share of the samples on which it agrees with the full model; None if not measured."""
+    """Its agreement with the full model, as estimated from the samples; None without them."""
 
 
 class SloVerdict(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
@@ -166,8 +169,9 @@ class SloVerdict(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
 
         lines = [f"Outage: on time with {way}, for up to {_format_rate(fallback.max_rate_per_s)}."]
         if fallback.losses:
-            agreement = fallback.agreement
-            agrees = f", and agrees with the full model on {agreement:.0%}" if agreement else ""
+            agrees = ""
+            if fallback.agreement:
+                agrees = f", and agrees with the full model on about {fallback.agreement:.0%}"
             lines.append(f"{way} takes {_format_time(fallback.compute_s)}{agrees}.")
         if self.max_degraded < 1:
             lines.append(f"Beyond {self.max_degraded:.0%} degraded responses, the rest are late.")

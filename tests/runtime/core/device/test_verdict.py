@@ -119,7 +119,8 @@ def test_the_text_has_times_bandwidth_outage_and_remedy() -> None:
         "  device    620 ms  too slow for the SLO",
         "  hall       80 ms  needs 1 Mbit/s or more to meet the SLO",
         "  Outage: expect late responses; the full model takes 620 ms.",
-        "  To build smaller variants, run: drlctl release --degrade --samples FOLDER",
+        "  Smaller variants need about 100 samples with varied predictions."
+        " Run: drlctl release --degrade --samples FOLDER",
     ]
 
 
