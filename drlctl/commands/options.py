@@ -399,7 +399,10 @@ def read_classes(path: Path) -> tuple[str, ...]:
 
 
 def parse_named_paths(options: Iterable[str]) -> dict[str, str]:
-    """`NAME=PATH` as a dict. Paths that exist become absolute. Raises a usage error."""
+    """`NAME=PATH` as a dict. Raises a usage error.
+
+    Paths that exist become absolute. Other values stay, because they may name a data loader.
+    """
     pairs = {}
     for option in options:
         name, _, path = option.partition("=")

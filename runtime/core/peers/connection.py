@@ -322,7 +322,12 @@ class Connection:
     def take_large_probe(self, wanted_bytes_per_s: float, at_s: float) -> bool:
         """Whether to send LARGE_PROBE now. If so, it counts as sent.
 
-        It is needed when usual probes cannot tell whether the link has the wanted rate.
+        Small probes underrate a fast link. The policy then keeps large tensors off that link, so
+        no request would ever correct the estimate.
+
+        Args:
+            wanted_bytes_per_s: The rate at which the waiting request's transfers would be short.
+            at_s: The current time.
         """
         is_unclear = RESOLVED_BYTES_PER_S < self.estimate.rate_bytes_per_s < wanted_bytes_per_s
         is_due = at_s >= self._large_probe_at_s + LARGE_PROBE_EVERY_S
