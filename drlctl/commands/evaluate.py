@@ -200,7 +200,7 @@ def command(
     wide: WideOption = False,
     as_json: JsonOption = False,
 ) -> None:
-    """Compare serving with and without drlctl, and its policies, live or in the simulator.
+    """Compare serving with and without drlctl, and compare policies.
 
     summary.json, episodes.csv, tables/, report.html and plots/ go into the run's folder, and a live
     run adds its records. A model without a profile is measured first. Exit code 1 if an episode

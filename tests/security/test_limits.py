@@ -53,7 +53,7 @@ def test_the_page_has_the_numbers_of_the_code() -> None:
             f"at most {http_connection.MAX_HEADERS} headers with"
             f" {http_connection.MAX_HEADER_BYTES >> 10} KiB"
         ),
-        f"about {100 * stranger_budget.STRANGER_SHARE:g} % of an HTTP server's time",
+        f"about {100 * stranger_budget.STRANGER_SHARE:g}% of an HTTP server's time",
         f"bursts of {1000 * stranger_budget.BURST_S:g} ms",
         f"ends within {http_connection.LINGER_S:g} s",
         f"a path of {http_connection.MAX_PATH_BYTES >> 10} KiB",

@@ -85,7 +85,7 @@ def test_errors_name_the_place(tmp_path: Path, old: str, new: str, message: str)
 
 def test_a_table_of_several_models_needs_a_choice(tmp_path: Path) -> None:
     text = "model,tier,block,seconds,bytes\na,device,1,0.1,1\nb,device,1,0.2,1\n"
-    with pytest.raises(InvalidTable, match=r"several models; choose one .*: a, b"):
+    with pytest.raises(InvalidTable, match=r"several models; name one .*: a, b"):
         read(tmp_path, text, input_bytes=5)
     profile = read(tmp_path, text, input_bytes=5, model="b")
     assert (profile.model, profile.variants["fp32"].stage_s["device"]) == ("b", (0.2,))

@@ -144,7 +144,7 @@ def test_no_file_has_a_percentile_among_the_misses(run_here: RunHere, tmp_path: 
         for name in ("episodes.csv", "tables/policies.csv")
         for row in _read_csv(run / name)
     } == {""}
-    assert ">SLO" in (run / "tables/policies.tex").read_text()
+    assert "$>$SLO" in (run / "tables/policies.tex").read_text()
 
     stored["policies"]["device-only"]["latency_p99_s"] = 0.3
     (run / "summary.json").write_text(json.dumps(stored))
