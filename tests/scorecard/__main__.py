@@ -13,6 +13,8 @@ BASELINE_KERNELS = {
     "NPY_ENABLE_CPU_FEATURES": "X86_V2",
 }
 """Kernels that all x86-64 CPUs share. Others round differently, which can flip a close decision."""
+FIXED_VERSION = "0.0.0.dev0+g00000000"
+"""Nodes report their version, so its length would otherwise change the load on a full link."""
 
 
 def main() -> None:
@@ -20,7 +22,11 @@ def main() -> None:
         os.environ.pop("NPY_DISABLE_CPU_FEATURES", None)
         os.environ.update(BASELINE_KERNELS)
 
-    # NumPy chooses its kernels when it is imported.
+    from drlctl.runtime.host import software
+
+    software.SOFTWARE_VERSION = FIXED_VERSION
+
+    # NumPy chooses its kernels, and the nodes read the version, when they are imported.
     from tests.scorecard.episodes import score_episodes
     from tests.scorecard.scores import COMMITTED, describe_changes, read_scores, write_scores
     from tests.scorecard.sites import score_sites
