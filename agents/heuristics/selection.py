@@ -48,6 +48,13 @@ class Static:
         return self.decision
 
 
+def find_pinned_decision(policy: object) -> Decision | None:
+    """The one decision of a baseline that stands for serving without drlctl; else None."""
+    if isinstance(policy, Static) and policy.decision.pin is not None:
+        return policy.decision
+    return None
+
+
 def select(
     cost_model: CostModel, keep: Callable[[Decision, int], bool], what: str
 ) -> tuple[Decision, ...]:

@@ -80,7 +80,8 @@ class RunningPolicy:
         named_policy: NamedPolicy | NamedPolicyProcess | None = None,
     ) -> None:
         self.digest = policy.digest
-        self.decisions = policy.bundle.manifest.cost_model.decisions
+        pinned = named_policy.pinned if isinstance(named_policy, NamedPolicy) else None
+        self.decisions = (pinned,) if pinned else policy.bundle.manifest.cost_model.decisions
         self.fallback = DriftWatch(policy.bundle.manifest.cost_model, max_drift)
         self._policy = policy
         self._max_drift = max_drift

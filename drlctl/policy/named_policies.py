@@ -37,6 +37,7 @@ from pathlib import Path
 import msgspec
 from msgspec.structs import replace
 
+from drlctl.agents.heuristics.selection import find_pinned_decision
 from drlctl.agents.own_policies import CheckedPolicy, find_factory, find_heuristic
 from drlctl.agents.policy import NoDecision
 from drlctl.envs.cost.model import CostModel
@@ -103,6 +104,11 @@ class NamedPolicy:
         self.outcomes: deque[Outcome] = deque()
         """Outcomes that the policy observes before its next decision."""
         self._make(decisions, action_set)
+
+    @property
+    def pinned(self) -> Decision | None:
+        """The policy's only decision, if it gets no failover."""
+        return find_pinned_decision(self._policy.inner)
 
     def decide(self, observation: Observation, speeds: dict[Tier, TierSpeed]) -> Decision:
         """Decide one request.

@@ -19,7 +19,7 @@ from typing import Protocol, runtime_checkable
 import msgspec
 from msgspec.structs import replace
 
-from drlctl.agents.heuristics.selection import Static
+from drlctl.agents.heuristics.selection import find_pinned_decision
 from drlctl.agents.policy import LearningPolicy, NoDecision, Policy, TauRule
 from drlctl.envs.cost.owner_rules import OwnerRules
 from drlctl.envs.observation_batch import RawState
@@ -210,13 +210,6 @@ def unpack_policy(
     if isinstance(policy, WithTau):
         return policy.policy, policy.tau, policy.rule
     return policy, None, None
-
-
-def find_pinned_decision(policy: Policy | OnDevice) -> Decision | None:
-    """The one decision of a baseline that stands for serving without drlctl; else None."""
-    if isinstance(policy, Static) and policy.decision.pin is not None:
-        return policy.decision
-    return None
 
 
 def run_on_all_devices(

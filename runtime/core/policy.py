@@ -145,7 +145,10 @@ class DevicePolicy(Protocol):
 
     digest: str
     decisions: tuple[Decision, ...]
-    """The policy's action set, including lossy decisions that are not allowed now."""
+    """The policy's action set, including lossy decisions that are not allowed now.
+
+    A baseline without failover, such as `edge-only`, has only its one pinned decision.
+    """
 
     def keep_to(
         self, manifest: Manifest, allowance: Allowance, rates: EscalationRates = ()

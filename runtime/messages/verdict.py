@@ -36,13 +36,14 @@ SERVER_TEXTS: dict[ServerState, str] = {
 }
 REMEDIES: dict[Remedy, str] = {
     "samples": (
-        "Smaller variants need about 100 samples with varied predictions."
-        " Run: drlctl release --degrade --samples FOLDER"
+        "Smaller variants need about 100 samples with varied predictions.\n"
+        "Run: drlctl release --degrade --samples FOLDER"
     ),
     "degrade": "To allow smaller variants, run: drlctl release --degrade",
-    "policy": "To use smaller variants, run: drlctl release --policy pretrained",
+    "policy": "To use all machines and variants, run: drlctl release --policy pretrained",
     "hardware": "Use a smaller model or faster machines, or raise the SLO with --slo.",
 }
+"""What to do about a verdict. A command must fit on its line, so that users can copy it."""
 
 
 class ServerTime(msgspec.Struct, frozen=True, array_like=True):
@@ -132,15 +133,15 @@ class SloVerdict(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
         else:
             lines.append(f"SLO infeasible: the fastest machine needs {_format_time(self.least_s)}.")
         if self.remedy:
-            lines.append(REMEDIES[self.remedy])
+            lines += REMEDIES[self.remedy].splitlines()
         return [heading, *(f"  {line}" for line in lines)]
 
     def describe_infeasible(self, device: str) -> str:
         """The sentence for the site's list of problems, if no machine can meet the SLO."""
+        remedy = " ".join(REMEDIES.get(self.remedy, "").splitlines())
         return (
             f"SLO infeasible on {device}: {self.model} needs {_format_time(self.least_s)} or more"
-            f" on the fastest machine, but the SLO is {_format_time(self.slo_s)}."
-            f" {REMEDIES.get(self.remedy, '')}"
+            f" on the fastest machine, but the SLO is {_format_time(self.slo_s)}. {remedy}"
         )
 
     def _describe_full_model(self) -> str:
@@ -148,6 +149,8 @@ class SloVerdict(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
             return "not measured yet" if self.outage == "unknown" else "cannot run the full model"
         if self.outage == "full model":
             return "meets the SLO"
+        if self.outage == "no response":
+            return "not used by the policy"
         if self.full_model.compute_s > self.slo_s:
             return "too slow for the SLO"
         if self.rate_per_s > self.full_model.max_rate_per_s:
@@ -158,6 +161,8 @@ class SloVerdict(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
         fallback = self.fallback
         if self.outage == "unknown":
             return ["Outage: no verdict until the device has measured the model."]
+        if fallback is None and self.full_model is not None:
+            return ["Outage: requests will fail, because the policy has no failover."]
         if fallback is None:
             return ["Outage: requests will fail, because the device cannot compute them."]
 

@@ -158,8 +158,10 @@ def judge_slo(
     ways = _time_on_device(hosted, measured.device, size)
     full_model = decide_device_only(manifest)
 
-    # The device computes the full model whenever its policy has no valid decision.
-    usable = {each: way for each, way in ways.items() if each in allowed or each == full_model}
+    # Unless its decision is pinned, the device falls back to the full model.
+    is_pinned = any(each.pin is not None for each in decisions)
+    reachable = [each.to_candidate() for each in allowed] + ([] if is_pinned else [full_model])
+    usable = {each: way for each, way in ways.items() if each in reachable}
     on_time = [each for each, way in ways.items() if _is_on_time(way, limits, measured)]
     best = next((each for each in on_time if each in usable), None)
     fastest = min(usable.values(), key=lambda way: way.compute_s, default=None)
@@ -174,6 +176,7 @@ def judge_slo(
 
     is_capped = best is not None and limits.allowance.classify(manifest, best) == LossLevel.DEGRADED
     needs_remedy = outage in ("late", "no response")
+    remedy = "policy" if is_pinned else _choose_remedy(manifest, limits.allowance, on_time)
     servers = {
         server.name: _time_server(hosted, server, limits, measured.device, size)
         for server in reversed(measured.servers)  # the first route to a cloud counts
@@ -191,7 +194,7 @@ def judge_slo(
         outage=outage,
         fallback=fastest if best is None else ways[best],
         max_degraded=limits.goals.max_degraded if is_capped else 1.0,
-        remedy=_choose_remedy(manifest, limits.allowance, on_time) if needs_remedy else "",
+        remedy=remedy if needs_remedy else "",
         least_s=_find_infeasible_s(hosted, allowed, limits, measured),
     )
 

@@ -192,6 +192,12 @@ def test_an_evaluated_class_falls_back_as_a_released_one_does(target: str) -> No
         policy.decide(replace(SEEN, request_id=HANG))
 
 
+def test_a_device_knows_that_a_baseline_without_failover_has_one_decision() -> None:
+    (only,) = load("edge-only").decisions
+    assert (only.cuts[0], only.pin is not None) == (0, True)
+    assert len(load("greedy").decisions) > 1
+
+
 def test_a_choice_that_needs_an_absent_tier_is_not_sent() -> None:
     """Only a pinned one is, because it stands for serving without drlctl."""
     policy = load("cloud-only")

@@ -17,7 +17,7 @@ from drlctl.runtime.core.device.verdict import MeasuredServer, Measurements, jud
 from drlctl.runtime.core.events import Tick
 from drlctl.runtime.core.node_spec import HostedModel
 from drlctl.runtime.core.policy import RequestLimits
-from drlctl.runtime.messages import Decision, NodeTelemetry, Pong, Speed
+from drlctl.runtime.messages import Decision, NodeTelemetry, Pin, Pong, Speed
 from drlctl.runtime.messages.goals import DeviceGoals
 from drlctl.runtime.messages.verdict import SloVerdict, summarise_verdicts
 from drlctl.runtime.transport.frames import HEADER_BYTES
@@ -119,8 +119,8 @@ def test_the_text_has_times_bandwidth_outage_and_remedy() -> None:
         "  device    620 ms  too slow for the SLO",
         "  hall       80 ms  needs 1 Mbit/s or more to meet the SLO",
         "  Outage: expect late responses; the full model takes 620 ms.",
-        "  Smaller variants need about 100 samples with varied predictions."
-        " Run: drlctl release --degrade --samples FOLDER",
+        "  Smaller variants need about 100 samples with varied predictions.",
+        "  Run: drlctl release --degrade --samples FOLDER",
     ]
 
 
@@ -160,6 +160,19 @@ def test_on_time_needs_a_measurement(speed: Speed | None, outage: str) -> None:
     verdict = judge(DEGRADE, device=device)
     assert verdict.outage == outage
     assert any("on time" in line for line in verdict.describe("pi")) == (outage == "variant")
+
+
+def test_a_policy_without_failover_survives_an_outage_only_with_its_own_decision() -> None:
+    device_only = replace(EXACT, pin=Pin())
+    edge_only = replace(device_only, cuts=(0, 3))
+
+    _, device, _, outage, remedy = judge(DEGRADE, 0.1, decisions=(edge_only,)).describe("pi")
+    assert device.endswith("not used by the policy")
+    assert outage.endswith("requests will fail, because the policy has no failover.")
+    assert remedy.endswith("--policy pretrained")
+
+    outages = [judge(DEGRADE, time_s, decisions=(device_only,)).outage for time_s in (0.1, 0.62)]
+    assert outages == ["full model", "late"]
 
 
 def test_decoding_a_large_file_counts() -> None:
