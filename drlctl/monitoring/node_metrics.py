@@ -325,9 +325,14 @@ class NodeHealth:
         self.registry.register(self)
 
     def update(self, status: StatusReport) -> None:
-        """Set the latest status."""
+        """Set the latest status.
+
+        Only the first one counts as a beat. Later ones are asked for by scrapes, which must not
+        keep a node alive whose workers cannot start.
+        """
+        if self._latest is None:
+            self.beat()
         self._latest = status
-        self.beat()
 
     def beat(self) -> None:
         """Note that the node's event loop runs."""

@@ -158,6 +158,10 @@ def test_health_follows_the_node(monkeypatch: pytest.MonkeyPatch) -> None:
     now_s = health._updated_at_s
     monkeypatch.setattr("drlctl.monitoring.node_metrics.time.monotonic", lambda: now_s + LIVE_S)
     assert state(health) == (False, False)
+    health.update(report)
+    assert state(health) == (False, False), "a scrape is no sign of life"
+    health.beat()
+    assert state(health) == (True, True)
 
 
 @pytest.mark.long
