@@ -3,7 +3,7 @@
 An edge is known from the configuration, from an announcement, or as the successor of an edge whose
 service has moved. The device connects to those that it trusts, and keeps asking them for their
 offers, so that the next edge is ready when the present one goes. It keeps its edge until the edge
-is lost, stops or moves: a change costs the result cache and the estimates of the link.
+is lost, stops, moves or falls sick: a change costs the result cache and the estimates of the link.
 
 After a change, new requests go to the new edge at once. The former edge finishes those that it has,
 and is then released.
@@ -410,7 +410,10 @@ class EdgeChoice:
         if (successor := self._find_successor(current)) is not None:
             return successor
         may_stay = not self._find_refusal(current)
-        if may_stay and current.connection.takes_work:
+        works = may_stay and current.connection.takes_work
+        # A device with further routes avoids a sick edge without leaving it.
+        should_leave = self._link_to is None and _is_sick(current)
+        if works and not should_leave:
             return current
 
         ready = [
@@ -418,6 +421,8 @@ class EdgeChoice:
             for edge in self._peers.by_name.values()
             if edge is not current and self._may_be_home(edge)
         ]
+        if works:
+            ready = [edge for edge in ready if not _is_sick(edge) and not edge.successor]
         if not ready:
             return current if may_stay else self._nobody
 
@@ -442,15 +447,15 @@ class EdgeChoice:
                 return edge
         return None
 
-    def _rank(self, edge: Peer) -> tuple[bool, int, int, float]:
+    def _rank(self, edge: Peer) -> tuple[bool, bool, int, int, float]:
         """The sort key of an edge, which is lowest for the best one.
 
-        Edges that have not moved come first. Then the order of the list counts, then whether an
-        edge has a cloud, and last its round trip and backlog.
+        Edges that have not moved come first, and among them the healthy ones. Then the order of
+        the list counts, then whether an edge has a cloud, and last its round trip and backlog.
         """
         nodes = edge.offer.load.nodes if edge.offer is not None else ()
         place = self._listed.index(edge.name) if edge.name in self._listed else len(self._listed)
-        return bool(edge.successor), place, -len(nodes), _estimate_response_s(edge)
+        return bool(edge.successor), _is_sick(edge), place, -len(nodes), _estimate_response_s(edge)
 
     def _may_be_home(self, edge: Peer) -> bool:
         is_cloud = edge.offer is not None and any(
@@ -548,6 +553,11 @@ class EdgeChoice:
         if edge.is_leaving:
             return "stopping"
         return "moved" if edge.successor else READY
+
+
+def _is_sick(edge: Peer) -> bool:
+    """Whether the edge's last offer says that it cannot compute."""
+    return edge.offer is not None and any(node.is_sick for node in edge.offer.load.nodes[:1])
 
 
 def _estimate_response_s(edge: Peer) -> float:

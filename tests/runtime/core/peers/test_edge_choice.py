@@ -200,3 +200,15 @@ def test_a_resting_device_asks_at_once_when_it_loses_its_edge() -> None:
     assert [[query.is_idle for query in chooser.ask(at_s)] for at_s in (1.5, 9.0)] == [[True], []]
     chooser.peers.up.mark_lost("silent")
     assert chooser.ask(10.0) + chooser.ask(10.1)
+
+
+def test_a_sick_home_edge_is_left_only_for_a_healthy_one() -> None:
+    chooser, sick = Chooser("abc"), replace(EDGE, is_sick=True)
+    for name in "ab":
+        chooser.offer(name, sick)
+    assert chooser.routes == "a"
+
+    chooser.offer("c")
+    assert chooser.routes == "c"
+    chooser.offer("a")
+    assert chooser.routes == "c", "a change would cost the estimates of the link"
