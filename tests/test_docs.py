@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import ast
 import functools
 import re
 import shlex
@@ -48,6 +49,7 @@ FOLDER = re.compile(rf"`((?:{'|'.join(FOLDERS)})/[a-z_/]*)`")
 PYTHON_FILE = re.compile(r"`([a-z_0-9/]+\.(?:py|toml))`")
 LINK = re.compile(r"\]\(([^)#]+)[^)]*\)")
 COMMAND = re.compile(r"^(?:\w*\$)? *(drlctl [a-z-].*)$", re.MULTILINE)
+QUOTED_COMMAND = re.compile(r"`drlctl\s+([a-z][^`]*)")
 SCENARIO = re.compile(r"^```toml\n(.*?)^```", re.MULTILINE | re.DOTALL)
 DECISION = re.compile(r"--decision '?([a-z0-9+][^'\n]*)")
 BENCHMARK = re.compile(r"ARGS=([a-z_]+)")
@@ -59,6 +61,20 @@ def pages() -> Any:
     return pytest.mark.parametrize(
         "page", PAGES, ids=lambda page: page.relative_to(ROOT).as_posix()
     )
+
+
+def assert_command_exists(words: list[str], place: str) -> None:
+    """Assert that the words after `drlctl` name a command and its options."""
+    command: Any = COMMANDS
+    while words and hasattr(command, "commands") and not words[0].startswith("-"):
+        assert words[0] in command.commands, place
+        command = command.commands[words.pop(0)]
+    known = {
+        name
+        for parameter in command.params
+        for name in (*parameter.opts, *parameter.secondary_opts)
+    }
+    assert {word for word in words if word.startswith("--")} <= known | {"--help"}, place
 
 
 @functools.cache
@@ -100,17 +116,19 @@ def test_commands_have_these_options(page: Path) -> None:
     """Every `drlctl ...` line of a code block names an existing command and its options."""
     blocks = "\n".join(page.read_text(encoding="utf-8").split("```")[1::2])
     for line in COMMAND.findall(blocks):
-        words = shlex.split(line.partition("# ")[0])[1:]
-        command: Any = COMMANDS
-        while words and hasattr(command, "commands") and not words[0].startswith("-"):
-            assert words[0] in command.commands, line
-            command = command.commands[words.pop(0)]
-        known = {
-            name
-            for parameter in command.params
-            for name in (*parameter.opts, *parameter.secondary_opts)
-        }
-        assert {word for word in words if word.startswith("--")} <= known | {"--help"}, line
+        assert_command_exists(shlex.split(line.partition("# ")[0])[1:], line)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("package", ["agents", "drlctl", "envs", "experiments", "runtime"])
+def test_messages_advise_commands_that_exist(package: str) -> None:
+    """The parser joins the strings of a message, so a command may span lines of the source."""
+    for path in (ROOT / package).rglob("*.py"):
+        for node in ast.walk(ast.parse(path.read_text(encoding="utf-8"))):
+            if isinstance(node, ast.Constant) and isinstance(node.value, str):
+                for line in QUOTED_COMMAND.findall(node.value):
+                    words = [word.partition("=")[0] for word in line.split()]
+                    assert_command_exists(words, f"{path}:{node.lineno}")
 
 
 def test_decisions_are_written_as_the_command_accepts_them() -> None:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import logging
 import re
 import threading
 from collections.abc import Iterator
@@ -27,6 +28,7 @@ from drlctl.commands.options import (
     read_backend,
 )
 from drlctl.console.output import note
+from drlctl.runtime.errors import InvalidConfig
 from drlctl.runtime.host.imports import import_for_good
 
 if TYPE_CHECKING:
@@ -197,7 +199,14 @@ def _attend(folder: Path, machine: Machine) -> Iterator[None]:
     from drlctl.operate.stopping import mark_running
 
     stop = threading.Event()
-    thread = threading.Thread(target=_print_verdict, args=(folder, machine, stop))
+
+    def print_verdict() -> None:
+        try:
+            _print_verdict(folder, machine, stop)
+        except InvalidConfig as exc:  # a damaged key, which also ends the node with this error
+            logging.getLogger(__name__).debug("no SLO verdict: %s", exc)
+
+    thread = threading.Thread(target=print_verdict)
     with mark_running(folder):
         thread.start()
         try:

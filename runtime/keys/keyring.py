@@ -86,8 +86,8 @@ class Keyring:
         except (OSError, ValueError) as exc:
             raise InvalidConfig(
                 f"no key in {folder / 'own.key'} ({getattr(exc, 'strerror', exc)}): restore it from"
-                " a backup, or run `drlctl join` with a token of `drlctl token new`; `drlctl"
-                " remove` first frees the name of a lost key"
+                " a backup, or run `drlctl join` with a token of `drlctl token new`; `drlctl token"
+                " revoke --member NAME` first frees the name of a lost key"
             ) from exc
 
         if get_user_id() is not None and (folder / "own.key").stat().st_mode & 0o077:
