@@ -1,11 +1,11 @@
 """A deep-RL controller that decides for each request where and how a neural network runs.
 
 The network can run on a device, an edge server and the cloud. Importing drlctl registers the
-Gymnasium environments `drlctl/OffloadSim-v1` and `drlctl/OffloadLive-v1`, and the benchmark's
+Gymnasium environments `drlctl/OffloadSim-v2` and `drlctl/OffloadLive-v2`, and the benchmark's
 tasks:
 
     import drlctl, gymnasium
-    env = gymnasium.make("drlctl/OffloadSim-v1", scenario="congested")
+    env = gymnasium.make("drlctl/OffloadSim-v2", scenario="congested")
 
 The names in `__all__` are the public API (docs/reference/python.md). All modules below this one may
 change with any version.

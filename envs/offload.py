@@ -12,7 +12,7 @@ from msgspec.structs import replace
 
 from drlctl.envs.cost.model import CostModel
 from drlctl.envs.cost.owner_rules import OwnerRules
-from drlctl.envs.features.encoder import Encoder, Features
+from drlctl.envs.features.encoder import SCHEMA, Encoder, Features
 from drlctl.envs.features.view import ViewChoice, make_view
 from drlctl.envs.objective import OwnPrice
 from drlctl.envs.observation_batch import RawState
@@ -35,12 +35,13 @@ def make_action_space(cost_model: CostModel, view: ViewChoice) -> spaces.Space[A
     """Make the action space of one request: its decision, and the tau of a training job if any.
 
     Stable-Baselines3 saves the space with an agent. Its attribute `meaning` lets drlctl load that
-    file (agents/wrappers/agent.py).
+    file (agents/wrappers/agent.py), and `feature_schema` says which features the agent has seen.
     """
     space: spaces.Space[Any] = spaces.Discrete(cost_model.num_decisions)
     if cost_model.job is not None:
         space = spaces.MultiDiscrete([cost_model.num_decisions, len(cost_model.job.taus)])
     vars(space)["meaning"] = (cost_model.decisions, cost_model.job, view)
+    vars(space)["feature_schema"] = SCHEMA
     return space
 
 

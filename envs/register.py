@@ -9,8 +9,8 @@ import gymnasium
 
 from drlctl.envs.tasks import TASKS
 
-SIM_ID = "drlctl/OffloadSim-v1"
-LIVE_ID = "drlctl/OffloadLive-v1"
+SIM_ID = "drlctl/OffloadSim-v2"
+LIVE_ID = "drlctl/OffloadLive-v2"
 FACTORIES = "drlctl.workflows.environments"
 
 

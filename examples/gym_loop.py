@@ -5,7 +5,7 @@ import numpy as np
 
 import drlctl  # noqa: F401  # registers the environments
 
-env = gymnasium.make("drlctl/OffloadSim-v1", scenario="congested")
+env = gymnasium.make("drlctl/OffloadSim-v2", scenario="congested")
 observation, info = env.reset(seed=1)
 rewards: list[float] = []
 ended = False

@@ -113,7 +113,7 @@ def test_posix_is_gone(python: Python) -> None:
 def test_the_environments_play(python: Python) -> None:
     code = """
 import drlctl, gymnasium
-name = "drlctl/OffloadSim-v1"
+name = "drlctl/OffloadSim-v2"
 for env in gymnasium.make(name), gymnasium.make_vec(name, num_envs=2):
     env.reset(seed=0)
     env.action_space.seed(0)

@@ -19,7 +19,7 @@ from stable_baselines3.common.save_util import load_from_zip_file
 from drlctl.agents.wrappers.function import FunctionPolicy
 from drlctl.agents.wrappers.replay import take_row
 from drlctl.envs.cost.model import CostModel
-from drlctl.envs.features.encoder import Features
+from drlctl.envs.features.encoder import SCHEMA, Features
 from drlctl.runtime.errors import InvalidInput
 
 NOT_HYPERPARAMETERS = frozenset({
@@ -59,6 +59,10 @@ def load_agent(path: str) -> Callable[[CostModel, CostModel], AgentPolicy]:
             " drlctl whose actions decide requests, or call it in a function as"
             " examples/own_agent.py does"
         )
+    if getattr(network.action_space, "feature_schema", None) != SCHEMA:
+        raise InvalidInput(
+            f"{path} was trained on the features of another version of drlctl; train it again"
+        )
     return partial(AgentPolicy, network, data)
 
 
@@ -90,8 +94,7 @@ class AgentPolicy(FunctionPolicy):
         if not _is_part_or_flat(trained, self._view.space):
             raise InvalidInput(
                 f"the agent was trained on observations in {_abbreviate(trained)}, but its view"
-                f" gives {_abbreviate(self._view.space)}. If it is of an older drlctl, train it"
-                f" again. Otherwise {USE_A_FUNCTION}"
+                f" gives {_abbreviate(self._view.space)}; {USE_A_FUNCTION}"
             )
         if _seems_normalised(data, getattr(self._view, "exact_space", trained)):
             raise InvalidInput(

@@ -119,7 +119,7 @@ def as_policy(
         >>> import drlctl
         >>> import gymnasium
         >>> scenario = drlctl.load_scenario("calm", settings=["workload.num_requests=5"])
-        >>> env = gymnasium.make("drlctl/OffloadSim-v1", scenario=scenario)
+        >>> env = gymnasium.make("drlctl/OffloadSim-v2", scenario=scenario)
         >>> first_allowed = drlctl.as_policy(lambda observation: observation["mask"].argmax(), env)
         >>> len(drlctl.simulate(scenario, first_allowed))
         5

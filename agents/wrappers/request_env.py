@@ -49,9 +49,9 @@ class RequestEnv(OffloadWrapper):
         )
         self.single_action_space = spaces.Discrete(cost_model.num_decisions)
 
-        # `meaning` tells which decision each action is. It is saved with an agent, and agent.py
-        # reads it.
-        vars(self.single_action_space)["meaning"] = vars(env.single_action_space).get("meaning")
+        # These attributes are saved with an agent, and agent.py reads them.
+        for name in ("meaning", "feature_schema"):
+            vars(self.single_action_space)[name] = vars(env.single_action_space).get(name)
         self.observation_space = batch_space(self.single_observation_space, self.num_envs)
         self.action_space = batch_space(self.single_action_space, self.num_envs)
         self._tau_rows = (

@@ -376,7 +376,7 @@ def test_rewards_and_observations_of_ones_own(cost_model: CostModel) -> None:
 )
 def test_resets_without_a_seed_follow_from_the_last_seeds(seed: Any) -> None:
     def second_episodes(first: Any) -> list[list[float]]:
-        envs = gymnasium.make_vec("drlctl/OffloadSim-v1", num_envs=3, scenario="calm", pool_size=3)
+        envs = gymnasium.make_vec("drlctl/OffloadSim-v2", num_envs=3, scenario="calm", pool_size=3)
         envs.reset(seed=first)
         return envs.reset()[0]["state"].tolist()
 
@@ -386,7 +386,7 @@ def test_resets_without_a_seed_follow_from_the_last_seeds(seed: Any) -> None:
 @pytest.mark.slow
 def test_each_environment_needs_a_seed() -> None:
     with pytest.raises(ValueError, match="each of the 3 environments, got 2"):
-        gymnasium.make_vec("drlctl/OffloadSim-v1", num_envs=3, scenario="calm").reset(seed=[7, 8])
+        gymnasium.make_vec("drlctl/OffloadSim-v2", num_envs=3, scenario="calm").reset(seed=[7, 8])
 
 
 @pytest.mark.parametrize(("mode", "num_frames"), [("human", 2), ("rgb_array", 0)])

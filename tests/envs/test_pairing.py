@@ -229,3 +229,8 @@ def test_values_that_the_user_sets_are_never_stretched(tmp_path: Path) -> None:
     assert (workload.deadline_s, workload.rate_per_s, workload.burst_rate_per_s) == (0.2, 7, 20)
     assert (chosen.topology.device.full_model_s, chosen.topology.edge.full_model_s) == (0.6, 0.04)
     assert "stretched by 4: deadline 0.2 s" in describe_stretch(given, chosen)[0]
+
+
+def test_a_scenario_that_was_stretched_already_reports_the_whole_factor() -> None:
+    stretched = [load_scenario(name).stretch(3).topology.stretch for name in ("camera", "calm")]
+    assert stretched == [6, 1]

@@ -31,7 +31,7 @@ def test_the_file_decides_as_the_agent_in_its_environment(
     scenario = make_job_scenario()
     scenario, profile = with_job(scenario, make_profile(scenario), BESIDE if has_job else None)
     env = gymnasium.make(
-        "drlctl/OffloadSim-v1", scenario=scenario, profile=profile, view=view
+        "drlctl/OffloadSim-v2", scenario=scenario, profile=profile, view=view
     ).unwrapped
     if algorithm == "dqn":
         agent = DQN(
@@ -69,7 +69,7 @@ SHORT = drlctl.load_scenario(
 
 
 def _make_single(**options: Any) -> Any:
-    return gymnasium.make("drlctl/OffloadSim-v1", scenario=SHORT, **options)
+    return gymnasium.make("drlctl/OffloadSim-v2", scenario=SHORT, **options)
 
 
 def _make_vec(**options: Any) -> Any:
@@ -159,3 +159,12 @@ def test_a_file_without_an_agent_of_drlctl_is_refused(tmp_path: Path) -> None:
     for name, reason in (("text", "cannot load"), ("other", "does not tell the decisions")):
         with pytest.raises(InvalidInput, match=reason):
             import_policies([f"{tmp_path}/{name}.zip"])
+
+
+def test_a_file_with_other_features_of_the_same_shape_is_refused(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    _train(tmp_path / "agent.zip", _make_vec(view=()))
+    monkeypatch.setattr("drlctl.agents.wrappers.agent.SCHEMA", "next")
+    with pytest.raises(InvalidInput, match="features of another version"):
+        import_policies([f"{tmp_path}/agent.zip"])

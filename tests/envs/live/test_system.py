@@ -56,7 +56,7 @@ def test_gymnasium_accepts_the_live_environment(digits_model: Path) -> None:
     """The live environment passes Gymnasium's `check_env`, and leaves no process after closing."""
     others = set(psutil.Process().children())
     with gymnasium.make(
-        "drlctl/OffloadLive-v1", scenario=short(), disable_env_checker=True
+        "drlctl/OffloadLive-v2", scenario=short(), disable_env_checker=True
     ).unwrapped as env:
         assert isinstance(env, OffloadEnv)
         assert len(set(psutil.Process().children()) - others) == 3
@@ -72,7 +72,7 @@ def test_a_dead_device_truncates_the_episode(digits_model: Path) -> None:
     """
     others = set(psutil.Process().children())
     with gymnasium.make(
-        "drlctl/OffloadLive-v1", scenario=short(200), disable_env_checker=True
+        "drlctl/OffloadLive-v2", scenario=short(200), disable_env_checker=True
     ).unwrapped as env:
         assert isinstance(env, OffloadEnv)
         env.reset(seed=1)
