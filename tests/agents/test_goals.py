@@ -87,7 +87,7 @@ def test_both_simulators_use_a_budget_and_keep_it(budget: str, num_requests: int
 
 
 def test_an_environment_tells_the_costs_of_the_constraints() -> None:
-    with gymnasium.make("drlctl/OffloadSim-v1", scenario="congested") as env:
+    with gymnasium.make("drlctl/OffloadSim-v2", scenario="congested") as env:
         env.reset(seed=0)
         steps = [
             (env.step(action)[4], env.unwrapped.outcomes) for action in range(env.action_space.n)

@@ -126,6 +126,15 @@ def test_samples_never_bring_in_a_changed_network(run_here: RunHere, tmp_path: P
     assert releases.numbers() == [1]
 
 
+def test_samples_never_bring_in_changed_preprocessing(run_here: RunHere, tmp_path: Path) -> None:
+    releases = found("net.onnx")
+    assert run_here("models", "add", "net.onnx", "--mean", "0.9", cwd=tmp_path).returncode == 0
+
+    command = ("release", "--site=site", "--samples=images", "--no-wait")
+    assert "another network or preprocessing" in run_here(*command, cwd=tmp_path).stderr
+    assert releases.numbers() == [1]
+
+
 def test_networks_without_a_hash_are_told_apart_by_their_outputs(tmp_path: Path) -> None:
     plain = ensure_model(resolve_model("net.onnx"))
     sampled = ensure_model(resolve_model("net.onnx", "images"))

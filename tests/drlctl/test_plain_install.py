@@ -192,7 +192,7 @@ from drlctl.workflows.profiles.files import find_pair
 
 for name in sys.argv[1:]:
     assert find_pair(load_scenario(name)) is not None  # as `train` and `evaluate` find the profile
-    env = gymnasium.make("drlctl/OffloadSim-v1", scenario=name)
+    env = gymnasium.make("drlctl/OffloadSim-v2", scenario=name)
     env.reset(seed=0)
     env.step(env.action_space.sample())
 """

@@ -75,7 +75,7 @@ def clients(digits_model: Path, tmp_path: Path) -> Iterator[list[Client]]:
 
 def play_with_a_late_agent(site: Path) -> None:
     """An agent that is far too late once still decides that request, and `info` has the wait."""
-    with gymnasium.make("drlctl/OffloadLive-v1", site=site, device="pi") as env:
+    with gymnasium.make("drlctl/OffloadLive-v2", site=site, device="pi") as env:
         late = env.reset(seed=3)[1]["request_id"]
         threading.Event().wait(1.2)
         steps = [

@@ -43,7 +43,8 @@ SETTINGS = (
     *("--set", "topology.peer_timeout_s=5"),
     *("--set", "site.max_drift=1e9"),
 )
-OFFLOADED = "decision=fp32+x0+d0-e1"
+NAMES = ("first", "sky", "door", "till")
+OFFLOADED = {"edge": "decision=fp32+x0+d0-e1", "cloud": "decision=fp32+x0+d0-e0"}
 MARK_AS_TRAINED = """
 import sys
 from pathlib import Path
@@ -212,11 +213,12 @@ def old_version(tmp_path: Path) -> Path:
 
 @pytest.fixture
 def machines(old_version: Path, tmp_path: Path) -> Iterator[list[Machine]]:
-    """A running site of the old version: its first machine, with the controller and an edge, and
-    two devices.
+    """A running site of the old version.
+
+    Its first machine has the controller and an edge. A cloud and two devices follow.
     """
-    machines = [Machine(tmp_path / name, old_version) for name in ("first", "door", "till")]
-    first, *devices = machines
+    machines = [Machine(tmp_path / name, old_version) for name in NAMES]
+    first, cloud, *devices = machines
     for model, gain in GAINS.items():
         graph = "(float[1,3] x) => (float[1,3] y) { active = Relu(x)  y = MatMul(active, gain) }"
         file = write(first.home, graph, gain=gain * np.eye(3, dtype=np.float32))
@@ -249,22 +251,20 @@ def machines(old_version: Path, tmp_path: Path) -> Iterator[list[Machine]]:
 
         first.run_python("-c", MARK_AS_TRAINED, str(first.home / "site")).check_returncode()
         first.run("release", "--bundle", "bundle", "--no-canary", *SETTINGS)
-        token = json.loads(first.run("token", "new", "device", "--uses", "2", "--json"))["token"]
+        _join(first, cloud, "cloud")
         for device in devices:
-            device.arguments = (
-                "join",
-                token,
-                "--name",
-                device.home.name,
-                "--listen",
-                _find_address(),
-                "--http",
-                device.http,
-            )
-            device.start()
-        for device in devices:
-            device.wait_until_ready()
+            _join(first, device, "device")
+        for machine in (cloud, *devices):
+            machine.wait_until_ready()
         yield machines
+
+
+def _join(first: Machine, machine: Machine, tier: str) -> None:
+    token = json.loads(first.run("token", "new", tier, "--json"))["token"]
+    places = ("--listen", _find_address(), "--http", machine.http)
+    address = ("--address", "127.0.0.1") if tier == "cloud" else ()
+    machine.arguments = ("join", token, "--name", machine.home.name, *places, *address)
+    machine.start()
 
 
 def _find_address() -> str:
@@ -274,16 +274,16 @@ def _find_address() -> str:
 def assert_offloads_within_its_privacy_limit(device: Machine) -> None:
     values = np.float32([1, -2, 3])
 
-    def offloads() -> bool:
-        status, response = device.infer("trained", values, OFFLOADED)
+    def offloads(tier: str) -> bool:
+        status, response = device.infer("trained", values, OFFLOADED[tier])
         return (
             status == 200
-            and response["parameters"]["computed_on"] == "edge"
+            and response["parameters"]["computed_on"] == tier
             and response["outputs"][0]["data"] == [2, 0, 6]
         )
 
-    until(offloads, LIMIT_S)
-    status, response = device.infer("trained", values, f"{OFFLOADED}&tenant=secret")
+    until(lambda: all(map(offloads, OFFLOADED)), LIMIT_S)
+    status, response = device.infer("trained", values, f"{OFFLOADED['edge']}&tenant=secret")
     assert status == 400, response
     assert "allows at most 0.00" in response["error"]
 
@@ -318,7 +318,7 @@ def read_releases(first: Machine) -> dict[str, bytes]:
     "is_controller_first", [True, False], ids=["controller first", "devices first"]
 )
 def test_an_upgrade_keeps_the_site(machines: list[Machine], *, is_controller_first: bool) -> None:
-    first, *devices = machines
+    first, _cloud, *devices = machines
     configuration = first.run("release", "--describe")
     releases = read_releases(first)
 
@@ -352,7 +352,7 @@ def test_an_upgrade_keeps_the_site(machines: list[Machine], *, is_controller_fir
 
         assert json.loads(first.run("release", "--slo", "25s", "--json"))["result"] == "everywhere"
         rollout = json.loads(first.run("rollback", "--json"))["rollout"]
-        assert {node["name"] for node in rollout["nodes"]} == {"first", "door", "till"}
+        assert {node["name"] for node in rollout["nodes"]} == set(NAMES)
         for device in devices:
             traffic[device].finish()
             assert device.infer("trained", np.zeros(3))[1]["parameters"]["decided_by"] == "policy"

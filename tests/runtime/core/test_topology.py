@@ -71,8 +71,8 @@ def test_a_mistake_is_named_with_its_key_and_what_is_allowed(
         ({"num_edges": 2, "edges": {"rack": {"count": 3}}}, "names 3 nodes"),
         ({"devices": {"Pi": {}}}, "small letters"),
         ({"edges": {"cloud": {}}}, "is taken"),
-        ({"devices": {"pi": {"edges": ["rack"]}}}, "expected different ones"),
-        ({"devices": {"pi": {"edges": ["edge", "edge"]}}}, "expected different ones"),
+        ({"devices": {"pi": {"edges": ["rack"]}}}, "expected distinct names"),
+        ({"devices": {"pi": {"edges": ["edge", "edge"]}}}, "expected distinct names"),
     ],
 )
 def test_impossible_nodes_are_refused(data: dict[str, object], words: str) -> None:

@@ -40,6 +40,7 @@ class FixedPolicy:
     failure: str = ""
     seen: Observation | None = None
     observed: tuple[int, ...] = ()
+    unused_decisions: tuple[Decision, ...] = ()
     fallback = FixedFallback(lambda _: EARLY)
 
     @property
@@ -48,7 +49,7 @@ class FixedPolicy:
 
     @property
     def decisions(self) -> tuple[Decision, ...]:
-        return (self.decision,) if self.decision else ()
+        return (self.decision, *self.unused_decisions) if self.decision else ()
 
     def decide(self, observation: Observation) -> OwnDecision:
         self.seen = observation

@@ -58,7 +58,7 @@ def paint_shops(folder: Path) -> dict[str, Path]:
 
 
 def plain_scores(state: dict[str, torch.Tensor], folder: Path) -> tuple[int, float]:
-    """A state dict's correct predictions and mean loss on a shop's held-back images."""
+    """A state dict's correct predictions and mean loss on a shop's held-out images."""
     network = Shades()
     network.last = nn.Linear(8, len(COLOURS))
     network.load_state_dict(state)

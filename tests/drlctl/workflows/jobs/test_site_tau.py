@@ -95,7 +95,7 @@ def test_a_site_learns_tau_and_its_jobs_use_it(
         assert "is no site" in run("fit shades --release", 78)
         run("fit shades --no-build --name remote")
         assert len(read_rounds("remote")) == 10, "the site's [fit] holds for a trainer too"
-        run(f"remove ada --site {site}")
+        run(f"token revoke --member ada --site {site}")
         assert "was removed" in run("fit shades", NotAllowed.exit_code)
 
     assert "no policy decides" in run("fit --set fit.tau.rule=decided", 78)

@@ -204,7 +204,7 @@ def test_an_environment_takes_a_file_and_counts_its_responses_as_correct(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     env = gymnasium.make(
-        "drlctl/OffloadSim-v1", scenario="calm", model=write(tmp_path, IMAGES, order=EYE)
+        "drlctl/OffloadSim-v2", scenario="calm", model=write(tmp_path, IMAGES, order=EYE)
     )
     assert "accuracy is not measured" in capsys.readouterr().err
     env.reset(seed=0)

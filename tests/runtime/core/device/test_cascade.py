@@ -15,8 +15,9 @@ from msgspec.structs import replace
 from drlctl.runtime.artifacts.losses import Evidence
 from drlctl.runtime.core.device.cascade import find_delivery_at_s
 from drlctl.runtime.core.device.machine import DeviceMachine
-from drlctl.runtime.core.events import ConnectionChanged, Event, Instruction, Tick
-from drlctl.runtime.messages import Failure, Result, Span, Work
+from drlctl.runtime.core.events import ConnectionChanged, Event, Instruction, Send, Tick
+from drlctl.runtime.inference.tenancy import TenancyConfig, TenantConfig
+from drlctl.runtime.messages import Failure, NodeTelemetry, Result, Span, Work
 from drlctl.site.site_config import read_limits
 from tests.support.core.devices import FixedPolicy, outcome_in
 from tests.support.core.machines import (
@@ -24,6 +25,7 @@ from tests.support.core.machines import (
     computed,
     decision,
     make_device,
+    make_spec,
     pass_time,
     received,
     runs,
@@ -31,7 +33,7 @@ from tests.support.core.machines import (
     submit,
     tiny_manifest,
 )
-from tests.support.core.parts import failure_for, list_work, make_request
+from tests.support.core.parts import failure_for, list_work, make_request, report_servers
 
 FULL = tiny_manifest().variants["fp32"]
 MODEL = replace(
@@ -173,6 +175,48 @@ def test_escalations_recalibrate_the_threshold(*, does_agree: bool) -> None:
 
     assert losses[0] == ""
     assert ("small, cascade" in losses) == does_agree
+
+
+def test_each_tenant_has_its_own_threshold() -> None:
+    """The full model keeps agreeing at a margin of 4, but only tenant `a` has seen that."""
+    tenancy = TenancyConfig(tenants=(TenantConfig(name="a"), TenantConfig(name="b")))
+    spec = replace(make_spec("device"), tenancy=tenancy)
+    device = make_device(
+        manifest=MODEL, limits=read_limits(TARGET), fallback=lambda _: CASCADE, spec=spec
+    )
+
+    def escalates(number: int, tenant: str) -> bool:
+        at_s = 1 + number / 1000
+        device.handle(submit(number, at_s, deadline_s=0.5, tenant=tenant))
+        out = device.handle(computed(number, at_s, at_s, [4 * FIRST_CLASS]))
+        if list_work(out):
+            device.handle(result(FIRST_CLASS, at_s, number))
+        return bool(list_work(out))
+
+    assert not all(escalates(number, "a") for number in range(400))
+    assert escalates(400, "b")
+
+
+@pytest.mark.parametrize("does_agree", [True, False])
+def test_audits_recalibrate_the_threshold(*, does_agree: bool) -> None:
+    """A margin of 9 is safe for the build, so only audits can show that it no longer is."""
+    policy = FixedPolicy("a", CASCADE, unused_decisions=(EXACT,))
+    device = make_device(manifest=MODEL, limits=read_limits(TARGET), policy=policy, controller=True)
+    report_servers(device, NodeTelemetry(tier="edge", slowdown=1.0))
+    exact = FIRST_CLASS if does_agree else LOGITS
+
+    def escalates(number: int) -> bool:
+        at_s = 1 + number / 10_000
+        device.handle(submit(number, at_s, deadline_s=0.5))
+        out = device.handle(computed(number, at_s, at_s, [9 * FIRST_CLASS]))
+        is_delivered = bool(sent(out, "down"))
+        # An audit belongs to a client of the device's own, so the reply needs its local id.
+        while works := [each for each in out if isinstance(each, Send) and each.target == "up"]:
+            out = device.handle(result(exact, at_s, works[0].request_id))
+        return not is_delivered
+
+    assert any(map(escalates, range(1000))) != does_agree
+    assert device.node.counters["audits"]
 
 
 @pytest.mark.parametrize(("deadline_s", "delivery_at_s"), [(1.0, 0.9), (0.05, 0.04)])
