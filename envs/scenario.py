@@ -433,6 +433,8 @@ class Scenario(Config, kw_only=True):
 
         topology = self.topology
         tiers = {tier: stretch_table(f"topology.{tier}", topology.tier(tier)) for tier in TIERS}
+        if topology.stretch != 1:  # results mention it, so it must include this factor
+            topology = replace(topology, stretch=topology.stretch * factor)
         return replace(
             self,
             topology=replace(topology, **tiers),

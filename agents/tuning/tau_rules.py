@@ -148,20 +148,21 @@ class TauTuner:
     def tune_round_time(self) -> TauControl:
         """The rule that follows the time of a round, with the best power and factor.
 
-        The first round has the job's first tau.
-
-        The factor is searched as the tau for a round of USUAL_ROUND_STEPS, which hardly depends on
-        the power.
+        The rule is tau = factor * (a round's time in local steps) ** power, and the first round has
+        the job's first tau. The search varies the tau for a round of USUAL_ROUND_STEPS instead of
+        the factor, because its best value hardly depends on the power.
         """
         job = self._job
 
         def make_control(usual_tau: float, power: float) -> TauControl:
-            rule = RoundTimeTau(job.taus, job.step_s, usual_tau / USUAL_ROUND_STEPS**power, power)
+            factor = usual_tau / USUAL_ROUND_STEPS**power
+            rule = RoundTimeTau(job.taus, job.step_s, factor, power)
             return TauControl(make_decided_tau(self._fit, job.tau), rule)
 
-        usual_taus = [2 ** (half / 2) for half in range(16)]
+        usual_taus = [2 ** (index / 2) for index in range(16)]
         powers = (0.25, 0.5, 0.75, 1.0, 1.25)
-        return self._search(make_control, [usual_taus, powers], start=[8, 2])
+        start = [usual_taus.index(16), powers.index(0.75)]
+        return self._search(make_control, [usual_taus, powers], start=start)
 
     def tune_best_reactive(self) -> TauControl:
         """The better of the two rules without memory, which a network can therefore imitate."""

@@ -60,14 +60,11 @@ def command(
     for unit in units:
         systemd_units.disable(unit)
         print_text(f"stopped {unit.file_name}")
-    num_commands = sum(map(_stop_commands, folders))
+    num_stopped = [_stop_commands(each) for each in folders]
 
-    for unit in units if uninstall else ():
-        systemd_units.uninstall(unit)
-        print_text(f"deleted {unit.file_name}")
-    for each in to_delete:
-        _delete(each)
-    if not (units or num_commands or to_delete):
+    if uninstall:
+        _uninstall(units, to_delete)
+    if not (units or any(num_stopped) or to_delete):
         print_text(f"nothing is running in {' or '.join(map(str, folders))}")
 
 
@@ -111,6 +108,17 @@ def _stop_commands(folder: Path) -> int:
             " was started, such as in its terminal or container"
         )
     return len(stopped)
+
+
+def _uninstall(units: list[Unit], folders: list[Path]) -> None:
+    """Delete stopped services, and the folders of sites and machines."""
+    from drlctl.operate import systemd_units
+
+    for unit in units:
+        systemd_units.uninstall(unit)
+        print_text(f"deleted {unit.file_name}")
+    for folder in folders:
+        _delete(folder)
 
 
 def _delete(folder: Path) -> None:

@@ -172,7 +172,7 @@ DeviceOption = Annotated[
     str,
     typer.Option(
         "--address",
-        help=("Address of the device node [default: the device on this host]."),
+        help="Address of the device node [default: the device on this host].",
     ),
 ]
 TenantOption = Annotated[
@@ -203,7 +203,7 @@ ProfileOption = Annotated[
     Path | None,
     typer.Option(
         "--profile",
-        help=("Profile from `drlctl profile` [default: profiles/MODEL.json, or the built-in one]."),
+        help="Profile from `drlctl profile` [default: profiles/MODEL.json, or the built-in one].",
     ),
 ]
 SamplesOption = Annotated[
@@ -340,9 +340,9 @@ def list_goal_settings(
     slo: str, on_time: str = "", traffic: str = "", energy: str = "", *, degrade: bool | None
 ) -> list[str]:
     """The values of --set for which these options stand. Raises a usage error."""
-    require_unit("--slo", slo, "ms")
-    require_unit("--traffic", traffic, "GB")
-    require_unit("--energy", energy, "Wh")
+    require_unit("--slo", slo, "300ms or 2s")
+    require_unit("--traffic", traffic, "2GB")
+    require_unit("--energy", energy, "500Wh")
     if _is_number(on_time) and float(on_time) >= 1:
         raise typer.BadParameter(f"--on-time takes a percentage. Did you mean {on_time}%?")
 
@@ -357,17 +357,17 @@ def list_goal_settings(
     return [f"{key}={value}" for key, value in given.items() if value]
 
 
-def require_unit(option: str, value: str, usual_unit: str) -> None:
+def require_unit(option: str, value: str, example: str) -> None:
     """Raise a usage error for a bare number, because `--slo 300` would be five minutes."""
     if value[-1:].isdigit():
-        raise typer.BadParameter(f"{option} needs a unit, as in {value}{usual_unit}")
+        raise typer.BadParameter(f"{option} needs a unit, as in {example}, but got {value}")
 
 
 def parse_duration_s(option: str, value: str) -> float:
     """Read a time such as `300ms`. Raises a usage error."""
     from drlctl.runtime.config.parsing import UNITS
 
-    require_unit(option, value, "ms")
+    require_unit(option, value, "300ms or 2s")
     number = value.rstrip(string.ascii_letters)
     factor = UNITS["s"].get(value.removeprefix(number))
     if factor is None or not _is_number(number.strip()) or float(number) == 0:

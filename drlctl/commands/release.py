@@ -197,8 +197,8 @@ def _check_resampled(site: Path, model_dir: Path, change: Change) -> bool:
     is_served = serves_network(site, model_dir)
     if not is_served and not change.models:
         raise InvalidInput(
-            "the site serves another network than the model of that name on this host; give the"
-            " ONNX file that the samples are for"
+            "the site serves another network or preprocessing than the model of that name on this"
+            " host; name the model to release it with a canary"
         )
     return is_served
 

@@ -119,10 +119,11 @@ def command(
     `--set training.settings.learning_rate=1e-3` changes a hyperparameter.
 
     With --site, it trains for MODEL, or else the site's first model, and saves the simulated site
-    as OUT/scenario.toml. It offers only a policy that beats the one in use. With --release, the
-    exit code is 1 if the canary withdraws the policy. If `drlctl fit` trains or has trained that
-    model there, the policy also learns tau; for that, the devices first try the job with each tau
-    for up to `job.record_s`.
+    as OUT/scenario.toml. It offers only a policy that beats the one in use, if it can simulate
+    that one. With --release, the exit code is 1 if the canary withdraws the policy.
+
+    If `drlctl fit` trains or has trained that model on the site, the policy also learns tau. For
+    that, the devices first try the job with each tau for up to `job.record_s`.
     """
     from drlctl.agents.training.configs import build_config
     from drlctl.envs.scenario import load_scenario

@@ -198,7 +198,7 @@ class SiteConfigurator:
         self.config = make_node_config(self._folder, self._machine)
         self.number = 0
         """The number of the release from which `config` was made; 0 for the defaults."""
-        self.is_outdated = False
+        self.has_stopped_node = False
         """Whether the process has stopped its own node, to start again or as it is dismissed."""
 
     @property
@@ -254,13 +254,13 @@ class SiteConfigurator:
 
     def restart(self) -> None:
         """Let the node finish its requests and end. Any thread may call it."""
-        if not self.is_outdated:
+        if not self.has_stopped_node:
             log_state("the node starts again", {"reason": "its settings or its cloud have changed"})
             self._stop_node()
 
     def _stop_node(self) -> None:
-        if not self.is_outdated:  # a second signal would cut the draining short
-            self.is_outdated = True
+        if not self.has_stopped_node:  # a second signal would cut the draining short
+            self.has_stopped_node = True
             os.kill(os.getpid(), signal.SIGTERM)
 
     def run_node(self, *, exit_with_parent: bool) -> int:
@@ -356,7 +356,7 @@ def run_machine(
         try:
             code = configurator.run_node(exit_with_parent=exit_with_parent)
         except BaseException:  # a node that is still starting ends on SIGTERM with an exception
-            if not configurator.is_outdated:
+            if not configurator.has_stopped_node:
                 raise
             code = 0
 
@@ -364,7 +364,7 @@ def run_machine(
         raise NotAllowed(member.refusal)
     # Once systemd counts the process as started, systemd must restart it. Otherwise its watchdog
     # would not wait while the models load.
-    if configurator.is_outdated and not counts_as_started():
+    if configurator.has_stopped_node and not counts_as_started():
         os.execv(sys.executable, sys.orig_argv)  # noqa: S606  # it is this program
     return code
 
@@ -374,7 +374,7 @@ def _leave_when_stopped(member: RunningMember, configurator: SiteConfigurator) -
     """Let an ephemeral machine leave after the block, unless it has crashed or starts again."""
 
     def leave() -> None:
-        if configurator.is_outdated or not member.machine.membership.is_ephemeral:
+        if configurator.has_stopped_node or not member.machine.membership.is_ephemeral:
             return
         try:
             leave_site(member.folder, member.machine)

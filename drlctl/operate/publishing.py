@@ -37,6 +37,7 @@ from drlctl.policy.pretrained import (
 )
 from drlctl.runtime.artifacts.manifest import Manifest, load_manifest, store_similarities
 from drlctl.runtime.artifacts.release import Release, ReleasedModel, ReleasedMove
+from drlctl.runtime.artifacts.version import compute_version
 from drlctl.runtime.config.factories import identify_code
 from drlctl.runtime.core.topology import Topology
 from drlctl.runtime.energy.radio import compute_wake_cost
@@ -172,7 +173,7 @@ def publish(
 
 
 def serves_network(site: Path, model_dir: Path) -> bool:
-    """Whether the site already serves a model of this name with the same network.
+    """Whether the site already serves this model with the same network and preprocessing.
 
     The model may have other samples, and so other variants.
     """
@@ -185,11 +186,20 @@ def serves_network(site: Path, model_dir: Path) -> bool:
         return False
 
     served = folder.manifest(model)
+    if served.images is not None and not _preprocess_alike(manifest, served):
+        return False
     if manifest.source_hash or served.source_hash:
         return manifest.source_hash == served.source_hash
     # A network from PyTorch has no such hash.
     is_comparable = manifest.inputs == served.inputs
     return is_comparable and have_same_outputs(folder.get_model_dir(model), model_dir)
+
+
+def _preprocess_alike(one: Manifest, other: Manifest) -> bool:
+    """Whether both models take image files, and turn them into the same tensors."""
+    if one.images is None or other.images is None:
+        return False
+    return compute_version(one.images) == compute_version(other.images)
 
 
 def assign_policy_spec(target: str, site: Path, model_dirs: Sequence[Path]) -> dict[str, str]:

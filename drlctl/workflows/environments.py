@@ -51,7 +51,7 @@ def make_sim(
     decisions: Sequence[Decision] | None = None,
     **options: Any,
 ) -> OffloadEnv:
-    """Make `drlctl/OffloadSim-v1`, an environment on the event-driven simulator.
+    """Make `drlctl/OffloadSim-v2`, an environment on the event-driven simulator.
 
     All environments take these arguments.
 
@@ -94,7 +94,7 @@ def make_sim_vec(
     model: str = "",
     **options: Any,
 ) -> OffloadVectorEnv:
-    """Make the vector form of `drlctl/OffloadSim-v1`.
+    """Make the vector form of `drlctl/OffloadSim-v2`.
 
     Its arguments and errors are those of `make_sim` and `OffloadVectorEnv`.
     """
@@ -159,7 +159,7 @@ def _refuse_frozen_options(task_id: str, options: dict[str, Any]) -> None:
     if frozen := sorted({"model", "profile", "decisions", "view"} & options.keys()):
         scenario = get_task(task_id).scenario
         raise InvalidInput(
-            f"{task_id} has a fixed `{frozen[0]}`; to change it, make drlctl/OffloadSim-v1 with"
+            f"{task_id} has a fixed `{frozen[0]}`; to change it, make drlctl/OffloadSim-v2 with"
             f" scenario={scenario!r}"
         )
 
@@ -294,7 +294,7 @@ def make_live(
     device: str = "",
     **options: Any,
 ) -> OffloadEnv:
-    """Make `drlctl/OffloadLive-v1`, an environment on real nodes.
+    """Make `drlctl/OffloadLive-v2`, an environment on real nodes.
 
     Without `site`, it starts the nodes' processes, and `close` stops them. With `site`, it is one
     more client of a running device, and replays that device's recorded arrivals. Its actions are

@@ -39,7 +39,12 @@ class ReleasedPolicy(msgspec.Struct, frozen=True, kw_only=True):
     With a named policy, they are followed by the cost model of all decisions.
     """
     policy_spec: str = msgspec.field(name="chooser", default="")
-    """The name of a rule, class or agent that chooses in place of the bundle's network."""
+    """The name of a heuristic, class or agent that chooses in place of the bundle's network."""
+
+    @property
+    def bundle_files(self) -> tuple[StoredFile, ...]:
+        """The files of the bundle alone."""
+        return self.files[:-1] if self.policy_spec else self.files
 
 
 class ReleasedMove(msgspec.Struct, frozen=True, kw_only=True):

@@ -259,8 +259,9 @@ class NodeMachine:
         if event.target != "up":
             return
 
-        # No client's request, so it is an extension's transfer.
-        if event.request_id >= 0 and extract_client(event.request_id) == NOBODY:
+        # An id includes the number of its client. A message without a request has the id -1.
+        belongs_to_extension = event.request_id >= 0 and extract_client(event.request_id) == NOBODY
+        if belongs_to_extension:
             self.notify(event)
 
         for peer in self.peers.active:  # the event names no peer

@@ -367,12 +367,15 @@ class Topology(Config, kw_only=True, dict=True):
             msgspec.structs.force_setattr(self, f"num_{key}", number)
 
     def _check_names(self) -> None:
+        """Raise InvalidConfig for an invalid or repeated name, and for an unknown edge."""
         if not self.has_named_nodes:
             return
+
         for name in (*self.devices, *self.edges):
             require(
                 NODE_NAME.fullmatch(name) is not None,
-                f"expected a node's name of up to 32 small letters, digits, - and _, got {name!r}",
+                "expected a node's name of up to 32 small letters, digits, - and _ that begins with"
+                f" a letter, got {name!r}",
             )
 
         taken = {"cloud", "controller"}
@@ -387,7 +390,7 @@ class Topology(Config, kw_only=True, dict=True):
             is_valid = set(group.edges) <= set(edges) and len(set(group.edges)) == len(group.edges)
             require(
                 is_valid,
-                f"devices.{name}.edges: expected different ones of {', '.join(edges)}, got"
+                f"devices.{name}.edges: expected distinct names from {', '.join(edges)}, got"
                 f" {', '.join(group.edges)}",
             )
 

@@ -173,6 +173,6 @@ def summarise_goals(devices: dict[str, GoalViews]) -> tuple[GoalSummary, ...]:
         ]
         if found:
             states = [view.state for _, view in found if view.has_data]
-            counts = {state: states.count(state) for state in GOAL_STATES}
+            counts = {state: states.count(state) for state in GOAL_STATES if state in states}
             summaries.append(GoalSummary(*max(found, key=lambda pair: pair[1].severity), counts))
     return tuple(summaries)

@@ -59,14 +59,14 @@ MAX_DIGEST_CHARS = 64
 Digest = Annotated[str, msgspec.Meta(max_length=MAX_DIGEST_CHARS)]
 FitPhase = Literal["joining", "training", "done", "failed"]
 Scoring = Literal["no", "first", "only", "compare"]
-"""Whether a client evaluates a round's weights on its held-back data.
+"""Whether a client evaluates a round's weights on its held-out data.
 
 It does so before its local steps (`first`), or in their place (`only`). `compare` ends a job: the
 round has the job's first weights, and the client compares them with those that it has measured
 last.
 """
 Outcomes = tuple[Count, Count, Count, Count]
-"""The numbers of held-back examples, by the versions that predict them correctly.
+"""The numbers of held-out examples, by the versions that predict them correctly.
 
 The order is: neither version, only the new one, only the old one, both.
 """
@@ -171,7 +171,7 @@ class MaskingCost(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class Tally(msgspec.Struct, frozen=True, kw_only=True, array_like=True):
-    """How well some weights do on one client's held-back examples."""
+    """How well some weights do on one client's held-out examples."""
 
     num_correct: Count = msgspec.field(name="num_right")
     num_examples: Annotated[int, msgspec.Meta(ge=1, lt=1 << 40)]
@@ -186,7 +186,7 @@ class Tally(msgspec.Struct, frozen=True, kw_only=True, array_like=True):
 
 
 class VersionOutcomes(msgspec.Struct, frozen=True):
-    """How an old and a new version answer the same held-back examples."""
+    """How an old and a new version answer the same held-out examples."""
 
     by_class: list[Outcomes]
     """In the order of the job's classes, over all clients.
@@ -277,7 +277,7 @@ class RoundRecord(msgspec.Struct, frozen=True, kw_only=True):
     The measured times and bytes are those of the messages on the links.
     """
     held_back: dict[str, Tally] = {}
-    """The result of the new weights on each client's held-back data, in a job on their own data."""
+    """The result of the new weights on each client's held-out data, in a job on their own data."""
     comparison: VersionOutcomes | None = None
     """Compares the first and the last weights of a job on the clients' own data.
 
@@ -407,7 +407,7 @@ class Round(Tagged, kw_only=True, omit_defaults=True):
 
 
 class Scores(msgspec.Struct):
-    """How well a round's weights do on the held-back examples of one or more devices."""
+    """How well a round's weights do on the held-out examples of one or more devices."""
 
     tallies: dict[Name, Tally] = {}
     by_class: list[Outcomes] = []

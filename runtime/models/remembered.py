@@ -138,7 +138,7 @@ def find_source(name: str) -> str:
     if addition is None or source is None:
         return ""
 
-    # A hub model's fingerprint is its name with the revision.
+    # A hub model's fingerprint is its name, with the revision if the user has named one.
     for target in (source.fingerprint, addition.origin):
         if is_source(target) and fingerprint_source(target) == source.fingerprint:
             return target

@@ -21,7 +21,7 @@ NAMES_BYTES = MAX_HEADER_BYTES // 3
 The server's role and each record list them in one header.
 """
 TALLY_BYTES = 20
-"""Size of a client's result on its held-back data.
+"""Size of a client's result on its held-out data.
 
 A record has up to two such results per client, each with the client's name.
 """

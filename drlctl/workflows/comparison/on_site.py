@@ -71,6 +71,8 @@ class SiteComparison(NamedTuple):
     """The policies that run live, beside the heuristic that is best in the simulator."""
     reference: str
     """The policy with which the others are compared in the report."""
+    subject: str
+    """The policy that is judged: the bundle, or the named policy that the site runs instead."""
 
 
 def choose_seeds(site: MeasuredSite) -> Sequence[int]:
@@ -135,7 +137,7 @@ def plan_comparison(
     if "queue-price-tuned" in all_names:
         tuned = add_queue_factors(scenario, profile, fitted.manifest.cost_model.decisions)
         site = site._replace(pair=ProfiledScenario(tuned, profile))
-    return SiteComparison(site, site.scratch / "bundle", all_names, live_names, reference)
+    return SiteComparison(site, site.scratch / "bundle", all_names, live_names, reference, subject)
 
 
 def _find_policy_spec(policy_spec: str, names: Sequence[str]) -> str:
@@ -178,6 +180,7 @@ def simulate_site(
         bundles=[plan.bundle],
         names=plan.names,
         reference=plan.reference,
+        subject=plan.subject,
         num_episodes=num_episodes,
         root=root,
         name=name,
@@ -212,14 +215,11 @@ def evaluate_site(
     scenario, profile = live
     # Raises for CLAIRVOYANT, which cannot run live.
     reference = choose_reference(plan.names, plan.reference, ())
-    # `learned` is the policy to be judged. If the site runs a named policy, that is by default the
-    # reference.
-    learned = LEARNED if LEARNED in plan.live_names else reference
     folder = create_run(
         root,
         scenario,
         seeds=scenario.evaluation.seeds,
-        learned=learned,
+        learned=plan.subject,
         reference=reference,
         name=name,
         nodes=site.notices,
@@ -235,8 +235,8 @@ def evaluate_site(
     )
     # A summary has the cheapest policy first.
     best = next(
-        (name for name in select_heuristics(simulated.policies, LEARNED) if name != learned),
-        learned,
+        (name for name in select_heuristics(simulated.policies, LEARNED) if name != plan.subject),
+        plan.subject,
     )
     bundle = load_bundle(plan.bundle)
     names = tuple(sorted({*plan.live_names, reference, best}))

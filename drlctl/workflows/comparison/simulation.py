@@ -94,6 +94,7 @@ def evaluate_simulated(
     names: Sequence[str] = (),
     own: Mapping[str, Sequence[OwnPolicy]] = MappingProxyType({}),
     reference: str | None = None,
+    subject: str = LEARNED,
     num_episodes: int,
     root: Path,
     name: str | None = None,
@@ -107,8 +108,9 @@ def evaluate_simulated(
     rivals.
 
     Bundles that differ only in their training seed are one policy. `reference`: the policy with
-    which the others are compared; by default the first of REFERENCES that takes part. `ray`:
-    address of a cluster that simulates, as for `spread`. `nodes`: as in RunInfo.
+    which the others are compared; by default the first of REFERENCES that takes part. `subject`:
+    in a run with bundles, the policy that stands for drlctl. `ray`: address of a cluster that
+    simulates, as for `spread`. `nodes`: as in RunInfo.
     Raises InvalidInput for an unknown name, InvalidBundle for a bundle that cannot decide here,
     InvalidConfig for CLAIRVOYANT in a scenario that has no bound, and what `create_run` raises.
     """
@@ -140,7 +142,7 @@ def evaluate_simulated(
         reference,
         REFERENCES,
     )
-    learned = LEARNED if bundles else None
+    learned = subject if bundles else None
     folder = create_run(
         root,
         evaluated,

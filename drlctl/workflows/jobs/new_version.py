@@ -1,6 +1,6 @@
 """The end of a job that has trained a model.
 
-Its new version is built, and compared with the old one on held-back data.
+Its new version is built, and compared with the old one on held-out data.
 """
 
 from __future__ import annotations

@@ -80,7 +80,7 @@ def run_on_machines(
         epoch_steps = max(1, *(size // job.local.batch_size for size in sizes))
         tau = job.local.epochs * epoch_steps if job.local.epochs else record.tau
 
-        # Without the results on the clients' held-back data.
+        # Without the results on the clients' held-out data.
         rounds.append(replace(record, tau=tau, held_back={}, comparison=None))
         if report.initial_loss is not None:
             on_round(
@@ -129,7 +129,7 @@ def tabulate_clients(job: FitJob, clients: Sequence[EnrolledClient]) -> Grid:
         )
 
     return Grid(
-        header=("client", "to train on", "held back", "classes", "trains on", "state"),
+        header=("client", "to train on", "held out", "classes", "trains on", "state"),
         rows=tuple(map(format_row, clients)),
     )
 
@@ -184,7 +184,7 @@ def list_doubts(job: FitJob, clients: Sequence[EnrolledClient]) -> list[str]:
         if count < claims[name]
     ]
     lines += [
-        f"{name} holds no example back, so its accuracy stays unknown"
+        f"{name} has no held-out example, so its accuracy stays unknown"
         for name, one in ready.items()
         if not one.num_held_back
     ]

@@ -22,7 +22,7 @@ from drlctl.runtime.training.model import build_model_job
 
 
 class VersionJudge:
-    """Compares new weights with each accepted version on the job's held-back data.
+    """Compares new weights with each accepted version on the job's held-out data.
 
     The first version is the job's model.
     """

@@ -95,7 +95,7 @@ def make_fit_report(run: FitRun, rounds: Mapping[str, Sequence[RoundRecord]]) ->
         Section("", curves),
     ]
     sections += [
-        Section("Accuracy on held-back data", [make_comparison_grid(one.comparison)])
+        Section("Accuracy on held-out data", [make_comparison_grid(one.comparison)])
         for one in compared
         if one.comparison.changes
     ]
@@ -115,7 +115,7 @@ def make_fit_grid(jobs: Sequence[FitSummary]) -> Grid:
 
 
 def make_comparison_grid(comparison: VersionComparison) -> Grid:
-    """A row for all held-back examples, for each class, and for each client."""
+    """A row for all held-out examples, for each class, and for each client."""
     changes = list(comparison.changes)
     if comparison.least_gain is not None:
         changes.insert(1, comparison.least_gain)
@@ -132,8 +132,8 @@ def make_comparison_grid(comparison: VersionComparison) -> Grid:
         for one in changes
     )
     return Grid(
-        name="held-back",
-        header=("group", "held back", "before", "after", "change, 95 % interval", "harm"),
+        name="held-out",
+        header=("group", "held out", "before", "after", "change, 95 % interval", "harm"),
         rows=rows,
     )
 

@@ -20,6 +20,7 @@ import numpy as np
 from msgspec.structs import replace
 from numpy.typing import NDArray
 
+from drlctl.agents.heuristics.selection import find_pinned_decision
 from drlctl.agents.policy import BatchPolicy, NoDecision, Policy, TauRule
 from drlctl.agents.tuning.clairvoyant import find_clairvoyant_actions
 from drlctl.agents.tuning.queue_factors import add_queue_factors
@@ -43,7 +44,6 @@ from drlctl.experiments.running.make_records import Annotator, RecordSources
 from drlctl.experiments.running.rollout import (
     EvaluatedPolicy,
     WithTau,
-    find_pinned_decision,
     is_batched,
     run_on_all_devices,
     unpack_policy,

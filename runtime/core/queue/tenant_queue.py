@@ -396,7 +396,8 @@ class TenantQueue:
             return False
 
         capacity = item.capacity
-        if self.num_waiting > 1 and not capacity.is_fixed:
+        has_uncertain_duration = not capacity.is_fixed  # an emulated machine has fixed times
+        if self.num_waiting > 1 and has_uncertain_duration:
             if self._is_needless_risk(item, at_s):
                 return True
             safe_end_at_s = self._estimate_end_s(capacity, at_s, RESERVE_DEVIATIONS, item.work_s)

@@ -541,7 +541,7 @@ class ReleaseLoader(JobThread[Job, ReleaseLoaded]):
 
             choices = [(released.policy_spec, released.files)]
             if released.policy_spec:
-                choices.append(("", released.files[:-1]))
+                choices.append(("", released.bundle_files))
             for policy_spec, stored in choices:
                 with self._optional():
                     files = [fetch_small(session, file, self._store) for file in stored]

@@ -52,7 +52,7 @@ def load_job_data(job: FitJob) -> JobData:
         return JobData(train=train, test=test, partition=())
     if not len(test.labels):
         raise InvalidConfig(
-            f"{spec.source} has {len(train.labels)} examples, and none is held back; add some, or"
+            f"{spec.source} has {len(train.labels)} examples, and none is held out; add some, or"
             " raise data.held_back"
         )
 

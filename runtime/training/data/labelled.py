@@ -3,13 +3,13 @@
 They are preprocessed as for a request, and numbered by the job's classes.
 
     FOLDER/CLASS/NAME.jpg or .wav    as in runtime/models/datasets/folder.py; its parts for
-                                     validation and tests are held back
+                                     validation and tests are held out
     FILE.npz                         arrays as in runtime/models/datasets/arrays.py
     dataset:package.module:factory   a torch Dataset of (input, label), if the node's operator has
                                      named it
     `digits`                         a built-in data set
 
-Without given parts, a hash of an example's name or values decides whether it is held back. So it
+Without given parts, a hash of an example's name or values decides whether it is held out. So it
 stays held back in later jobs.
 """
 
@@ -46,7 +46,7 @@ from drlctl.runtime.training.data.allowed import AllowedDataset
 
 
 class Labelled(NamedTuple):
-    """The examples to train on, and those that are held back, which may be none."""
+    """The examples to train on, and those that are held out, which may be none."""
 
     train: Examples
     held_back: Examples
@@ -69,7 +69,7 @@ def read_labelled(spec: DataSpec, facts: ModelFacts) -> Labelled:
     if not len(found.train.labels):
         raise InvalidDataset(
             f"{spec.source} has no examples to train on, beside {len(found.held_back.labels)} that"
-            " are held back"
+            " are held out"
         )
 
     for part in found:
@@ -231,7 +231,7 @@ def _read_array_file(file: Path, spec: DataSpec) -> Labelled:
 def _read_dataset(factory: str, spec: DataSpec, facts: ModelFacts) -> Labelled:
     """Read each item of a torch Dataset once.
 
-    Its index decides whether it is held back, because augmentation may change its values.
+    Its index decides whether it is held out, because augmentation may change its values.
     """
     dataset = import_factory(factory)()
     items = (dataset[index] for index in range(len(dataset)))

@@ -135,7 +135,7 @@ class FederatedRound:
         }
         """Client -> why it has no update, unless it was just silent."""
         self.scores = Scores()
-        """The scores of the round's weights on the clients' held-back examples, if requested."""
+        """The scores of the round's weights on the clients' held-out examples, if requested."""
         self.counts: dict[str, np.ndarray] = {}
         """Device -> its outcomes for each class, int64 [C, 4], if the order compares versions."""
         self._replied_edges: set[str] = set()

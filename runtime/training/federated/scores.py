@@ -12,7 +12,7 @@ from drlctl.runtime.training.common.parts import pack_weights
 from drlctl.runtime.transport.codecs.payload import NO_PAYLOAD, Payload, try_unpack
 
 MAX_EXAMPLES = 1 << 32
-"""Limit on the held-back examples of a device, so that sums cannot overflow."""
+"""Limit on the held-out examples of a device, so that sums cannot overflow."""
 
 
 def pool_tallies(tallies: Collection[Tally]) -> tuple[float, float] | tuple[None, None]:

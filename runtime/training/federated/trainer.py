@@ -62,7 +62,7 @@ class ClientTrainer:
         train = data.part(prepare.client)
         self._held_back = data.test if job.data.is_own else train.select_rows(slice(0))
         self._logits: dict[int, torch.Tensor] = {}
-        """The logits of the held-back examples, by the number of rounds.
+        """The logits of the held-out examples, by the number of rounds.
 
         Only those of the weights that were measured last are kept.
         """
@@ -201,7 +201,7 @@ class ClientTrainer:
             )
 
     def _tally(self, weights: np.ndarray, order: Round, after: Callable[[], None]) -> Tally | None:
-        """Score these weights on the held-back examples.
+        """Score these weights on the held-out examples.
 
         Returns None if there are no such examples or the loss is not finite.
         """
@@ -225,7 +225,7 @@ class ClientTrainer:
     def _compare(
         self, first_weights: np.ndarray, order: Round, after: Callable[[], None]
     ) -> np.ndarray:
-        """Compare the job's first and last weights on the held-back examples.
+        """Compare the job's first and last weights on the held-out examples.
 
         For each class, it counts the examples that are predicted correctly by neither, only the
         last, only the first, or both: int64 [C, 4]. Raises InvalidInput if this client has not

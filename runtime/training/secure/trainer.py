@@ -1,7 +1,7 @@
 """The trainer of a client with secure aggregation, which masks its updates.
 
 The last round of a job may compare the trained weights with the first ones. The client then sends
-"outcomes" in place of an update: for each class, how many of its held-back examples get a correct
+"outcomes" in place of an update: for each class, how many of its held-out examples get a correct
 prediction from neither version, only the new one, only the old one, or both.
 """
 
