@@ -79,8 +79,8 @@ print(summary.policies["cloud-only"].difference.phrase)
     ),
     Section(
         "Environments",
-        "`import drlctl` registers two Gymnasium environments. `drlctl/OffloadSim-v1` is a"
-        " simulator. `drlctl/OffloadLive-v1` starts the nodes of the scenario as processes and"
+        "`import drlctl` registers two Gymnasium environments. `drlctl/OffloadSim-v2` is a"
+        " simulator. `drlctl/OffloadLive-v2` starts the nodes of the scenario as processes and"
         " sends real requests. Both have the same spaces and rewards. `gymnasium.make` passes its"
         " keyword arguments to `make_sim` and `make_live`, and `gymnasium.make_vec` to"
         " `make_sim_vec`. It also registers [the benchmark's tasks](../train/benchmark.md), whose"
@@ -89,7 +89,7 @@ print(summary.policies["cloud-only"].difference.phrase)
 import drlctl
 import gymnasium
 
-env = gymnasium.make("drlctl/OffloadSim-v1", scenario="congested")
+env = gymnasium.make("drlctl/OffloadSim-v2", scenario="congested")
 features, info = env.reset(seed=1)
 cost, ended, truncated = 0.0, False, False
 while not (ended or truncated):
