@@ -339,7 +339,7 @@ def test_nodes_and_links_by_name(tmp_path: Path) -> None:
         ("topology.edges.box.count=16", "num_edges must be"),
         (
             'topology.devices.new.edges=["rak"]',
-            "expected different ones of rack, box, box-1, got rak",
+            "expected distinct names from rack, box, box-1, got rak",
         ),
     ],
 )
