@@ -20,6 +20,7 @@ from drlctl.runtime.messages import (
     Failure,
     NodeTelemetry,
     Observation,
+    Pin,
     Pong,
     Result,
     Span,
@@ -376,6 +377,24 @@ def test_a_late_partitioned_request_does_not_block_the_next_ones(
         received(Failure(request_id=1, status=status, message=""), at_s=1.012, source="up")
     )
     assert device.node.scheduler.queue.num_waiting == has_backup
+
+
+def test_the_timeout_of_a_pinned_request_counts_from_its_arrival() -> None:
+    """The last of these requests waits 0.2 s for a credit, so it has 0.1 s left for the edge."""
+    pinned = replace(TO_EDGE, pin=Pin(backup=("fp32", 1), timeout_s=0.3))
+    device = make_device(fallback=lambda _: pinned, max_in_flight=100)
+    last = 1
+    while list_work(device.handle(submit(last, 1.0, deadline_s=2.0))):
+        last += 1
+    pass_time(device, 1.0, 1.2)
+
+    out: list[Instruction] = []
+    for request_id in range(1, last):
+        response = Result(request_id=request_id, exit=1, spans=(Span(),))
+        out += device.handle(received(response, [LOGITS], at_s=1.2, source="up"))
+    assert [work.request_id for work in list_work(out)] == [last]
+    assert not runs(pass_time(device, 1.2, 1.29))
+    assert runs(pass_time(device, 1.29, 1.31))
 
 
 def fail_locally(device: DeviceMachine, request_id: int, **fields: float) -> list[Instruction]:

@@ -240,6 +240,13 @@ def test_a_batch_stays_on_time_for_its_most_urgent_job() -> None:
     assert start(queue) == [0, 1]
 
 
+def test_a_patient_job_does_not_extend_the_time_of_a_batch() -> None:
+    queue = make_queue(max_batch=3)
+    offer(queue, [("a", KEY)], left_s=2.0)
+    offer(queue, [("a", KEY)] * 2, left_s=10.0, first_id=1)
+    assert start(queue) == [0, 1]
+
+
 @pytest.mark.parametrize(
     ("dues_s", "size", "key", "holds_back"),
     [
