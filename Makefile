@@ -40,7 +40,8 @@ test: $(STAMP)  ## all tests but the long ones
 
 long: $(STAMP)  ## the other tests: whole tasks on live sites, the README's commands, trainings, and more random cases
 	@echo "== pytest with the long tests $(ARGS)"
-	@$(BIN)/python -m pytest -n 2 -m long $(ARGS)
+	@# These tests wait for their nodes half of the time, so three processes share two cores.
+	@$(BIN)/python -m pytest -n 3 -m long $(ARGS)
 
 quick: $(STAMP)  ## the tests that are neither slow nor live, with fewer random examples; about a minute
 	@echo "== pytest without slow and live tests $(ARGS)"

@@ -186,6 +186,7 @@ def test_model_selection(run: Run, tmp_path: Path, monkeypatch: pytest.MonkeyPat
     assert small["on"]["accuracy"] == cascade["off"]["accuracy"] < cascade["on"]["accuracy"] == 1
 
 
+@pytest.mark.long
 @pytest.mark.live
 def test_video(
     run: Run,

@@ -152,7 +152,10 @@ class GoalSummary(msgspec.Struct, frozen=True):
     worst: GoalView
     """The goal's state on `device`, which is the worst device."""
     num_devices: dict[GoalState, Count]
-    """Devices without data are in no state."""
+    """The states that any device is in. Devices without data are in no state.
+
+    Version 0.3.0 would describe a count of 0 as "-1 more".
+    """
 
     def describe(self) -> str:
         """A sentence with the state of the worst device."""

@@ -210,6 +210,7 @@ def test_long_late_work_does_not_starve_on_a_lightly_loaded_site(
     assert 1 < max(physics.latencies_s) < 15
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("number", "rival", "max_gap"),
     [
@@ -250,6 +251,7 @@ def test_the_http_api_has_room_for_a_high_rate_on_a_long_link() -> None:
     assert play_drlctl(site, seed=1).compute_on_time_percent() == 100
 
 
+@pytest.mark.long
 def test_large_responses_return_after_a_dip_although_small_ones_keep_the_route_busy() -> None:
     site = draw_site(100099)
     assert site.disturbance is not None
@@ -278,6 +280,7 @@ def test_a_fleet_with_an_impossible_slo_still_gets_late_responses() -> None:
     assert fmean(outcome.status in ANSWERED for outcome in nodes.outcomes) > 0.95
 
 
+@pytest.mark.long
 def test_refusals_do_not_hide_how_late_an_overloaded_server_is() -> None:
     """About 33 % are on time. If a quick refusal counted like a quick response, 27 % would be."""
     site = draw_site(100175)._replace(has_hard_deadlines=False)

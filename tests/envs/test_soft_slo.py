@@ -127,6 +127,7 @@ def test_a_slower_model_stretches_the_timeout() -> None:
     assert load_soft().stretch(200).workload.timeout_s == 200 * 30
 
 
+@pytest.mark.long
 @pytest.mark.timed
 def test_live_nodes_deliver_late_responses(digits_model: Path) -> None:
     scenario = load_soft(

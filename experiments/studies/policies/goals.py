@@ -25,7 +25,7 @@ from drlctl.agents.tuning.goal_prices import run_goals
 from drlctl.envs.scenario import Scenario
 from drlctl.experiments.output.report import Block, Grid, Plot, Text
 from drlctl.runtime.host.progress import Progress
-from drlctl.runtime.messages.goals import GOAL_STATES, GoalName, GoalState, summarise_goals
+from drlctl.runtime.messages.goals import GoalName, GoalState, summarise_goals
 from drlctl.runtime.profiling.profile import Profile
 
 if TYPE_CHECKING:
@@ -46,7 +46,7 @@ class GoalRow(msgspec.Struct, frozen=True):
     latency_s: float
     in_time: float
     states: dict[GoalName, dict[GoalState, int]]
-    """Goal -> state -> the number of simulated devices in that state."""
+    """Goal -> state -> the number of simulated devices in that state, if there are any."""
 
 
 def check_goals(
@@ -94,7 +94,7 @@ def report_goals(rows: Sequence[GoalRow]) -> list[Block]:
     lines = ["Goals in long SIMULATED episodes, with the bundle or else the pretrained policy:"]
     for name, counts in given.states.items():
         without = next(row for row in rows if (row.changed, row.factor) == (name, 0))
-        states = ", ".join(f"{state} on {counts[state]}" for state in GOAL_STATES if counts[state])
+        states = ", ".join(f"{state} on {count}" for state, count in counts.items())
         latency = f"{1e3 * (given.latency_s - without.latency_s):+z.0f} ms"
         in_time = f"{100 * (given.in_time - without.in_time):+z.2f} points"
         effect = f"it changes the latency by {latency}, and the SLO attainment by {in_time}"
@@ -117,7 +117,9 @@ def report_goals(rows: Sequence[GoalRow]) -> list[Block]:
 
 def _list_cells(row: GoalRow, given: GoalRow) -> tuple[str, ...]:
     label = f"{row.changed} x {row.factor:g}" if row.factor else f"without {row.changed}"
-    num_met = (str(row.states[name]["met"]) if name in row.states else "" for name in given.states)
+    num_met = (
+        str(row.states[name].get("met", 0)) if name in row.states else "" for name in given.states
+    )
     return (
         label if row.changed else "as given",
         f"{row.in_time:.2%}",

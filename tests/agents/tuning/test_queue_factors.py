@@ -35,6 +35,7 @@ def _congested(**changes: float) -> ProfiledScenario:
     return ProfiledScenario(replace(scenario, topology=topology, workload=workload), profile)
 
 
+@pytest.mark.long
 def test_tuned_factors_cost_less_on_other_episodes() -> None:
     """Where the edge is always busy, tuned factors cost less than greedy and than factors of 1.
 

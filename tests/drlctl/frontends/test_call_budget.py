@@ -25,7 +25,7 @@ from tests.support.live.processes import daemon, run_joined, until
 from tests.support.models.tomato_images import LIMIT_S
 from tests.support.models.versions import Built
 
-pytestmark = [pytest.mark.timed, pytest.mark.long]
+pytestmark = [pytest.mark.live, pytest.mark.long]
 
 HEAD = (
     b"POST /v2/models/net/infer?deadline_s=3000 HTTP/1.1\r\nHost: 127.0.0.1\r\nAccept: */*\r\n"

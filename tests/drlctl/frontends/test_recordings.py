@@ -192,6 +192,7 @@ def test_half_of_a_recording_is_an_error(line: str) -> None:
         list(itertools.islice(follow_frames(f"{address}/{file}"), NUM_FRAMES))
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("container", ["mp4", "mpjpeg"])
 def test_a_camera_over_http_is_live(container: str) -> None:
     with serve(Camera) as address, closing(follow_frames(f"{address}/{container}")) as frames:

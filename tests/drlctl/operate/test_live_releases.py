@@ -570,6 +570,7 @@ def test_the_canary_withdraws_a_model_that_does_not_take_the_clients_tensors(
         assert "rolled back: its requests fail" in ask().reason
 
 
+@pytest.mark.long
 @pytest.mark.live
 def test_a_device_without_memory_serves_through_its_edge_and_loads_the_model_once_it_fits(
     site: Path, versions: tuple[Built, Built], monkeypatch: pytest.MonkeyPatch

@@ -163,6 +163,7 @@ def test_a_move_that_cannot_work_redirects_nobody(site: Site, digits_model: Path
         assert site.connect(source).status().moved_to is None
 
 
+@pytest.mark.long
 @pytest.mark.live
 def test_a_device_finds_the_edges_that_it_trusts(site: Site, digits_model: Path) -> None:
     """By multicast on the loopback interface. It starts with no address."""

@@ -238,6 +238,7 @@ def test_dead_edges_do_not_hide_the_live_one(site: VirtualSite) -> None:
         assert edges[0] == "live"
 
 
+@pytest.mark.long
 @pytest.mark.live
 def test_a_process_leaves_on_sigterm_returns_and_exits_when_removed(tmp_path: Path) -> None:
     first = tmp_path / "first"

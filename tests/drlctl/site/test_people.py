@@ -27,6 +27,7 @@ def is_answered(session: Session) -> bool:
     return True
 
 
+@pytest.mark.long
 @pytest.mark.live
 def test_a_client_joins_asks_and_is_removed(
     digits_model: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch

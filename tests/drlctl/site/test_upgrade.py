@@ -28,7 +28,7 @@ from drlctl.runtime.storage.files import read_file_state
 from tests.support.live.processes import ENVIRONMENT, page, until
 from tests.support.models.onnx_files import write
 
-pytestmark = [pytest.mark.long, pytest.mark.timed]
+pytestmark = [pytest.mark.long, pytest.mark.live]
 
 ROOT = Path(__file__).parents[3]
 OLD_COMMIT = "10375707"

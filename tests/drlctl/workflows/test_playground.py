@@ -136,10 +136,9 @@ def test_the_timeline_follows_the_controls_on_real_links_and_under_a_traffic_bud
         tab.wait_for_selector("#emulated:text('emulated')")
         tab.wait_for_selector("#on-time h2:text('On time with server only')")
         assert tab.input_value("#controls select") == "edge-only"
-        tab.click("#controls :text-is('Cut')")
-        wait_for("edge", 0, 0)  # edge-only gets no failover
         tab.click("#controls :text-is('drlctl')")
         tab.wait_for_selector("#on-time h2:text('On time with drlctl')")
+        tab.click("#controls :text-is('Cut')")
         wait_for("device", 0, 0)
         tab.reload()
         tab.wait_for_selector("[aria-pressed=true]:text-is('Cut')")

@@ -99,6 +99,7 @@ def live(digits_model: Path) -> Iterator[LiveSystem]:
         yield live
 
 
+@pytest.mark.long
 def test_the_system_goes_on_while_the_agent_thinks(live: LiveSystem) -> None:
     """If the agent decides too late, the device uses its fallback, and these requests count as
     well.

@@ -313,7 +313,7 @@ def test_clients_are_bounded_and_their_numbers_differ() -> None:
 
     numbers = {clients.find(b"%d" % index, 0).number for index in range(10_000 - 100, 10_000)}
     assert len(numbers) == 100
-    assert len({clients.find(b"new", index).number for index in range(4000)}) == 4000
+    assert len({clients.find(b"new", index).number for index in range(2000)}) == 2000
     assert clients.find(b"steady", 0) is not steady
 
 

@@ -32,6 +32,7 @@ COUNTER = """(int64[1,N] x) => (float[1,2] y) {
 """Loops as often as its largest input says, so that admission control cannot foresee its time."""
 
 
+@pytest.mark.long
 def test_an_endless_computation_frees_the_only_worker_at_its_deadline(tmp_path: Path) -> None:
     """The endless input is also large, which gives it other run options."""
     file = write(tmp_path, COUNTER, yes=np.True_, start=np.zeros((1, 2), np.float32))

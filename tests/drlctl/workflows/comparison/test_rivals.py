@@ -123,6 +123,7 @@ def test_a_pinned_decision_comes_with_its_request_in_the_simulator() -> None:
     assert {outcome.decided_by for outcome in episode.outcomes} == {"client"}
 
 
+@pytest.mark.long
 @pytest.mark.live
 @pytest.mark.usefixtures("digits_model")
 def test_the_fallback_never_decides_for_a_rival_on_live_nodes() -> None:

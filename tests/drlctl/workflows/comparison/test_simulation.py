@@ -99,6 +99,7 @@ def test_a_training_records_all_its_settings_but_the_seed(tmp_path: Path) -> Non
     assert train(0) == train(1) != train(0, "training.settings.gamma=0.5")
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("name", ONE_SERVER)
 @pytest.mark.parametrize(("best", "slow"), [("edge", "cloud"), ("cloud", "edge")])
 def test_a_published_baseline_gets_its_best_server(
@@ -160,6 +161,7 @@ def first(observation):
 """
 
 
+@pytest.mark.long
 def test_functions_as_training_seeds_in_a_sweep(run_here: RunHere, tmp_path: Path) -> None:
     """Each value has the costs of a plain evaluation with that setting, and episodes.csv has the
     parts of their mean.

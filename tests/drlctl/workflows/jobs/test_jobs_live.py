@@ -155,7 +155,7 @@ def test_a_comparison_skips_refused_and_failed_jobs(
         )
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_a_job_ends_with_its_server(nodes: RunningNodes) -> None:
     """If the server's node is killed for good, the job ends without waiting for a timeout."""
 
