@@ -113,22 +113,17 @@ def _stop_commands(folder: Path) -> int:
 def _uninstall(units: list[Unit], folders: list[Path]) -> None:
     """Delete stopped services, and the folders of sites and machines."""
     from drlctl.operate import systemd_units
+    from drlctl.site.members import has_members
 
     for unit in units:
         systemd_units.uninstall(unit)
         print_text(f"deleted {unit.file_name}")
+
+    includes_controller = any(map(has_members, folders))
     for folder in folders:
-        _delete(folder)
-
-
-def _delete(folder: Path) -> None:
-    """Delete the folder of a site or a machine."""
-    from drlctl.site.members import has_members
-
-    is_site = has_members(folder)
-    shutil.rmtree(folder.resolve())
-    print_text(f"deleted {folder}")
-    if not is_site:
+        shutil.rmtree(folder.resolve())
+        print_text(f"deleted {folder}")
+    if folders and not includes_controller:
         print_text(
             "To remove this machine from its site, run `drlctl token revoke --member NAME` on the"
             " controller's host."

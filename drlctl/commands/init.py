@@ -122,10 +122,10 @@ def command(
     even from a copy of that folder on another host.
     """
     from drlctl.operate import services
-    from drlctl.runtime.errors import SystemFailure
+    from drlctl.runtime.errors import InvalidConfig, SystemFailure
     from drlctl.runtime.host.logs import configure
     from drlctl.runtime.host.platforms import require_posix
-    from drlctl.site.folder import NODE_NAME, get_lasting_site_dir
+    from drlctl.site.folder import NODE_NAME, get_lasting_site_dir, is_served
 
     node_options = (
         tier,
@@ -155,6 +155,12 @@ def command(
     folder = (site or get_lasting_site_dir()).absolute()
     if service:
         services.check_systemd()
+    elif is_served(folder):
+        raise InvalidConfig(
+            f"the site in {folder} is already running; change it with `drlctl release`, or stop it"
+            " with `drlctl down`"
+        )
+
     node = services.make_node_unit(folder / NODE_NAME)
     units: list[services.Unit] = []
 

@@ -345,6 +345,11 @@ def list_goal_settings(
     require_unit("--energy", energy, "500Wh")
     if _is_number(on_time) and float(on_time) >= 1:
         raise typer.BadParameter(f"--on-time takes a percentage. Did you mean {on_time}%?")
+    share = on_time.removesuffix("%").strip()
+    if on_time and not (_is_number(share) and 0 < float(share) < 100):
+        raise typer.BadParameter(
+            f"--on-time takes a percentage above 0% and below 100%, such as 99%, but got {on_time}"
+        )
 
     given = {
         "workload.deadline_s": slo,
@@ -358,7 +363,12 @@ def list_goal_settings(
 
 
 def require_unit(option: str, value: str, example: str) -> None:
-    """Raise a usage error for a bare number, because `--slo 300` would be five minutes."""
+    """Raise a usage error unless a given value is a number with a unit.
+
+    Without its unit, `--slo 300` would be five minutes.
+    """
+    if value[:1].isalpha():
+        raise typer.BadParameter(f"{option} takes a value such as {example}, but got {value}")
     if value[-1:].isdigit():
         raise typer.BadParameter(f"{option} needs a unit, as in {example}, but got {value}")
 

@@ -99,6 +99,8 @@ class RangeFigures(msgspec.Struct, frozen=True, kw_only=True):
     """They cover the points after this time."""
     is_cut_short: bool
     """Whether the range has earlier points, with another SLO or policy."""
+    started_at_s: float
+    """When the controller started. It knows almost nothing of the requests before that."""
     counts: Counts
     latencies_s: list[float]
 
@@ -167,6 +169,7 @@ class History:
 
     def __init__(self, clock: Callable[[], float] = time.time) -> None:
         self.clock = clock
+        self._started_at_s = clock()
         self._numbers = itertools.count(1)
         self.requests = FairLog[Request](MAX_REQUESTS)
         self.latest: deque[Request] = deque(maxlen=MAX_REQUESTS)
@@ -238,6 +241,7 @@ class History:
         return RangeFigures(
             since_s=since_s,
             is_cut_short=bool(outdated),
+            started_at_s=self._started_at_s,
             counts=counts,
             latencies_s=find_percentiles_s(histograms, counts),
         )

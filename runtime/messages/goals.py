@@ -124,8 +124,13 @@ class GoalView(msgspec.Struct, frozen=True, array_like=True):
         """A sentence with the goal's state and figures on this device."""
         if not self.has_data:
             return f"SLO has no data on {device}: no requests yet (target {100 * self.limit:g}%)"
+
+        heading = f"{GOAL_TITLES[self.name]} {self.state}"
         if self.name == "in_time":
             text = f"{self.value:.2%} of requests were on time (target {100 * self.limit:g}%)"
+        elif self.name == "max_degraded" and self.limit == 1:  # the owner has set no cap
+            heading = "degradation" if self.state == "met" else f"degradation {self.state}"
+            text = f"{self.value:.2%} of responses were degraded"
         elif self.name == "max_degraded":
             text = f"{self.value:.2%} of responses were degraded (limit {100 * self.limit:g}%)"
         else:
@@ -133,7 +138,7 @@ class GoalView(msgspec.Struct, frozen=True, array_like=True):
             text = f"{self.value / size:,.2f} of {self.limit / size:,.2f} {unit} used"
 
         details = "; ".join(filter(None, (text, self.note, *map(AuditView.describe, self.audits))))
-        return f"{GOAL_TITLES[self.name]} {self.state} on {device}: {details}"
+        return f"{heading} on {device}: {details}"
 
     @property
     def severity(self) -> tuple[bool, int, float]:

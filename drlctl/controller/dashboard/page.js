@@ -47,7 +47,8 @@ const rate = (bytesPerS) => {
 const percent = (share) => `${share > 0 && share < 1 ? Math.min(Math.max(Math.round(share * 1e3), 1), 999) / 10 : Math.round(share * 100)}%`;
 const price = (cost) => Number(cost).toFixed(cost < 100 ? 3 : 0);
 const clock = (atS) => new Date(atS * 1e3).toLocaleTimeString("en-GB");
-const sentence = (text) => `${text[0].toUpperCase()}${text.slice(1)}.`;
+const endSentence = (text) => (/[.?]$/.test(text) ? text : `${text}.`);
+const sentence = (text) => endSentence(`${text[0].toUpperCase()}${text.slice(1)}`);
 const small = (text) => html("small", "", text);
 const meter = (share) => styled(html("div", "meter"), { share: `${Math.min(share, 1) * 100}%` });
 const choice = ({ place, detail }) => html("span", "", `${place} `, small(detail));
@@ -67,7 +68,7 @@ function drawState({ devices, problems, rollout, headline }) {
   const label = ({ kind, text }) => ({ goal: text.split(" on ")[0], drift: "Drift" })[kind] ?? "Unhealthy";
   const level = (problem) => (/^Drift|at risk$/.test(label(problem)) ? "warn" : "bad");
   const notices = [
-    ...problems.map((each) => (each.kind === "goal" ? notice(level(each), "", sentence(each.text)) : notice(level(each), sentence(each.kind), `${each.text}.`))),
+    ...problems.map((each) => (each.kind === "goal" ? notice(level(each), "", sentence(each.text)) : notice(level(each), sentence(each.kind), endSentence(each.text)))),
     rollout.candidate && notice("", "Rollout.", sentence(rollout.news)),
   ];
   fill("#headline", headline);
@@ -118,7 +119,9 @@ function drawTiles({ recent, num_devices }) {
   drawP99(range, recent.slo_s);
   shareTile("exact", shareOf(counts.num_exact, counts.num_responses), `of ${amount(counts.num_responses)} responses`);
 
-  const period = range.is_cut_short ? `Since the SLO or the policy changed at ${clock(range.since_s)}.` : `Over the ${find("#span").selectedOptions[0].text}.`;
+  let period = `Over the ${find("#span").selectedOptions[0].text}.`;
+  if (range.is_cut_short) period = `Since the SLO or the policy changed at ${clock(range.since_s)}.`;
+  else if (range.started_at_s > range.since_s) period = `Since the controller started at ${clock(range.started_at_s)}.`;
   const isPartial = counts.num_estimated < counted(counts);
   fill("#covered", `${period} Without drlctl, one machine runs the full model for every request, with no failover.`,
     isPartial && ` The estimates cover ${amount(counts.num_estimated)} of the requests.`);

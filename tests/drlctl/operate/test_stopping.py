@@ -85,3 +85,11 @@ def test_neither_a_running_site_nor_another_folder_is_deleted(tmp_path: Path) ->
         done = invoke_cli("down", tmp_path / "site", "--uninstall", "--yes")
     assert "still using" in done.stderr
     assert (tmp_path / "site" / "keys").exists()
+
+
+def test_a_second_init_leaves_a_running_site_alone(tmp_path: Path) -> None:
+    prepare_site(tmp_path)
+    with occupy(tmp_path / RELEASES_NAME, "occupied"):
+        done = CliRunner().invoke(app, ["init", "--site", str(tmp_path), "--slo", "5s"])
+    assert done.exit_code == 78
+    assert "is already running" in " ".join(done.output.split())

@@ -38,6 +38,8 @@ def test_files_take_units() -> None:
     [
         ("--slo 300", "--slo needs a unit, as in 300ms"),
         ("--on-time 99", "Did you mean 99%?"),
+        ("--slo fast", "--slo takes a value such as 300ms"),
+        ("--on-time 150%", "--on-time takes a percentage above 0%"),
         ("--slo 2GB", "must be one of ms, s, "),
         ("--traffic 2Gb", "must be one of B, kB, "),
         ("--traffic 100MB", "cannot be kept"),

@@ -196,6 +196,7 @@ def test_the_estimates_on_the_page_are_near_real_runs_through_an_outage(
         tab.wait_for_selector(f"#on-time:has-text('of {num_frames} requests')")
         shown = [read_percent(tile) for tile in ("on-time", "device-only", "server-only")]
         assert "estimated" in tab.inner_text("#without")
+        assert tab.inner_text("#covered").startswith("Since the controller started at ")
 
         # The two baselines use different machines, so they can run at the same time.
         manifest = client.describe()
