@@ -5,7 +5,7 @@
 
 SIMULATED (physics.py), with drlctl's real state machines and no settings. The rival is tuned for
 each site, on other requests than it is judged on (rival.py). A site takes about 10 CPU-seconds.
-Sites below 2000 and from 70000 to 160199 have been used. Judge a change on others.
+Sites below 2000 and from 70000 to 170199 have been used. Judge a change on others.
 """
 
 from __future__ import annotations
