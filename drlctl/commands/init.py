@@ -122,10 +122,10 @@ def command(
     even from a copy of that folder on another host.
     """
     from drlctl.operate import services
-    from drlctl.runtime.errors import InvalidConfig, SystemFailure
+    from drlctl.runtime.errors import SystemFailure
     from drlctl.runtime.host.logs import configure
     from drlctl.runtime.host.platforms import require_posix
-    from drlctl.site.folder import NODE_NAME, get_lasting_site_dir, is_served
+    from drlctl.site.folder import NODE_NAME, get_lasting_site_dir
 
     node_options = (
         tier,
@@ -153,14 +153,7 @@ def command(
     servers = read_backend(backend, backend_token, backend_ca)
     allowed = read_policies(policies)
     folder = (site or get_lasting_site_dir()).absolute()
-    if service:
-        services.check_systemd()
-    elif is_served(folder):
-        raise InvalidConfig(
-            f"the site in {folder} is already running; change it with `drlctl release`, or stop it"
-            " with `drlctl down`"
-        )
-
+    _check_can_start(folder, as_service=service)
     node = services.make_node_unit(folder / NODE_NAME)
     units: list[services.Unit] = []
 
@@ -191,6 +184,21 @@ def command(
         if not units:  # `prepare` failed before it made a unit, so the hint about ports is left out
             raise
         raise SystemFailure(f"{exc}\n{OTHER_PORTS}") from exc
+
+
+def _check_can_start(folder: Path, *, as_service: bool) -> None:
+    """Raise if services cannot be installed, or if another process already runs the site."""
+    from drlctl.operate.services import check_systemd
+    from drlctl.runtime.errors import InvalidConfig
+    from drlctl.site.folder import is_served
+
+    if as_service:  # running services are restarted
+        check_systemd()
+    elif is_served(folder):
+        raise InvalidConfig(
+            f"the site in {folder} is already running; change it with `drlctl release`, or stop it"
+            " with `drlctl down`"
+        )
 
 
 def _write_site(

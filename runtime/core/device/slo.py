@@ -52,7 +52,7 @@ class SloCounter:
         self.fastest_s: dict[str, float] = {}
         """Model version -> the lowest latency of a response that was on time."""
         self.last_inputs: dict[str, InputSize] = {}
-        """Model -> the size of its last request."""
+        """Model -> the size of the last request that has ended, unless its input was bad."""
         self._node = node
         self._ledger = ledger
         self._baselines = BaselineEstimator(node)
@@ -76,9 +76,6 @@ class SloCounter:
         # Only a site has a dashboard, so simulators need not spend time on the baselines.
         baselines = self._baselines.judge(request) if self._node.is_on_site else NEITHER_ON_TIME
         self._uncounted[request] = self._node.limits.deadline_s, baselines
-        self.last_inputs[request.submit.model] = InputSize(
-            request.input_bytes, request.is_file, request.scale, bool(request.wants_objects)
-        )
 
     def count_overdue(self, at_s: float) -> None:
         """Count the unfinished requests whose deadline has passed."""
@@ -89,6 +86,9 @@ class SloCounter:
 
     def count_end(self, request: DeviceRequest, outcome: Outcome) -> None:
         """Count a request that has got its outcome, unless it was counted as overdue."""
+        if outcome.status != "bad_input":
+            self._note_input(request)
+
         if request in self._uncounted:
             self._count(outcome.status, request.deadline_s, *self._uncounted.pop(request))
         elif request in self._overdue:
@@ -105,6 +105,8 @@ class SloCounter:
 
     def count_cancellation(self, request: DeviceRequest, at_s: float) -> None:
         """Count a miss if the client has waited until the deadline. Otherwise nothing is known."""
+        self._note_input(request)
+
         has_waited = _measure_age_s(request, at_s) >= SHORTEST_SHARE * request.deadline_s
         if has_waited and request in self._uncounted:
             self._count_unanswered(request)
@@ -122,6 +124,12 @@ class SloCounter:
         self._node.counters[f"failed_{status}"] += 1
         slo_s = self._node.limits.deadline_s
         self._count(status, deadline_s=slo_s, slo_s=slo_s)
+
+    def _note_input(self, request: DeviceRequest) -> None:
+        if not self._is_experiment(request.caller):
+            self.last_inputs[request.submit.model] = InputSize(
+                request.input_bytes, request.is_file, request.scale, bool(request.wants_objects)
+            )
 
     def _is_experiment(self, caller: KnownClient) -> bool:
         return caller.has_episode and self._node.is_on_site

@@ -17,7 +17,7 @@ from drlctl.runtime.core.device.verdict import MeasuredServer, Measurements, jud
 from drlctl.runtime.core.events import Tick
 from drlctl.runtime.core.node_spec import HostedModel
 from drlctl.runtime.core.policy import RequestLimits
-from drlctl.runtime.messages import Decision, NodeTelemetry, Pin, Pong, Speed
+from drlctl.runtime.messages import Decision, NodeTelemetry, Pin, Pong, Speed, Status
 from drlctl.runtime.messages.goals import DeviceGoals
 from drlctl.runtime.messages.verdict import SloVerdict, summarise_verdicts
 from drlctl.runtime.transport.frames import HEADER_BYTES
@@ -77,12 +77,15 @@ def test_a_response_within_the_slo_refutes_the_estimate() -> None:
     assert not list_warnings(device)
 
 
-def test_a_device_judges_by_its_last_request() -> None:
+@pytest.mark.parametrize("status", ["ok", "bad_input"])
+def test_a_device_judges_by_its_last_valid_request(status: Status) -> None:
     device = make_site(RequestLimits(0.5))
     assert device.status(0, 0.8).verdicts[0].is_input_assumed
 
     device.handle(submit(0, 0.8, EXACT))
-    assert not device.status(0, 0.9).verdicts[0].is_input_assumed
+    done = computed(0, 0.8, 0.85, [LOGITS])
+    device.handle(done if status == "ok" else replace(done, error="no image", status=status))
+    assert device.status(0, 0.9).verdicts[0].is_input_assumed == (status == "bad_input")
 
 
 DEGRADE = RequestLimits(0.5, allowance=Allowance(degrades=True))
