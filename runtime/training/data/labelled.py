@@ -10,7 +10,7 @@ They are preprocessed as for a request, and numbered by the job's classes.
     `digits`                         a built-in data set
 
 Without given parts, a hash of an example's name or values decides whether it is held out. So it
-stays held back in later jobs.
+stays held out in later jobs.
 """
 
 from __future__ import annotations

@@ -313,8 +313,16 @@ def test_clients_are_bounded_and_their_numbers_differ() -> None:
 
     numbers = {clients.find(b"%d" % index, 0).number for index in range(10_000 - 100, 10_000)}
     assert len(numbers) == 100
-    assert len({clients.find(b"new", index).number for index in range(2000)}) == 2000
+    assert len({clients.find(b"new", index).number for index in range(4000)}) == 4000
     assert clients.find(b"steady", 0) is not steady
+
+
+def test_a_silent_client_is_forgotten_after_two_thousand_others() -> None:
+    clients = Clients()
+    silent = clients.find(b"silent", 0)
+    for index in range(2000):
+        clients.find(b"new", index)
+    assert clients.find(b"silent", 0) is not silent
 
 
 @pytest.mark.parametrize(
