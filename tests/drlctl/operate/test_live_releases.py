@@ -454,7 +454,12 @@ def test_each_model_is_decided_by_its_own_policy_without_the_controller(
             outcome = client.infer(red_image(), model=model, deadline_s=30.0).outcome
             return outcome.decided_by, outcome.link_bytes[0] > 0
 
-        until(lambda: ask("digits-cnn") == ("policy", True), 60.0)
+        def is_offloaded() -> bool:
+            with contextlib.suppress(PeerLost):  # `edge-only` fails until the edge is connected
+                return ask("digits-cnn") == ("policy", True)
+            return False
+
+        until(is_offloaded, 60.0)
         controller.close()
         assert [ask(model) for model in policy_specs] == [("policy", False), ("policy", True)]
 

@@ -4,6 +4,7 @@ recorded.
 
 from __future__ import annotations
 
+import json
 from contextlib import closing
 from pathlib import Path
 
@@ -34,25 +35,12 @@ from tests.support.live.cli import RunHere
 from tests.support.live.processes import until
 
 
-@pytest.mark.long
-def test_the_scenario_has_the_site_config_and_the_busy_members_and_shows_a_worse_policy(
-    digits_model: Path, tmp_path: Path
-) -> None:
-    prepare_site(tmp_path)
-    publish(
-        tmp_path,
-        [digits_model],
-        settings=["objective.error=7", 'lossy.always=["all", "confident-exits"]'],
-    )
-    with pytest.raises(InvalidInput, match="no device can be measured"):
-        fit_site_scenario(tmp_path)
-    with pytest.raises(InvalidInput, match="digits-cnn"):
-        fit_site_scenario(tmp_path, "digits")
-
-    manifest = load_manifest(digits_model)
+def record_requests(site: Path, model: Path) -> None:
+    """Record the requests of a busy device, a quiet one, and one that is no longer a member."""
+    manifest = load_manifest(model)
     with (
-        closing(Recorder(get_measured_dir(tmp_path))) as recorder,
-        edit_members(tmp_path) as members,
+        closing(Recorder(get_measured_dir(site))) as recorder,
+        edit_members(site) as members,
     ):
         for name, gap_s, busy_s in (
             ("busy", 0.1, 0.05),
@@ -70,7 +58,41 @@ def test_the_scenario_has_the_site_config_and_the_busy_members_and_shows_a_worse
                     for request in requests
                 ]
             )
-        until(lambda: sum(len(one.requests) for one in read_timelines(tmp_path)) == 360)
+        until(lambda: sum(len(one.requests) for one in read_timelines(site)) == 360)
+
+
+@pytest.mark.long
+def test_a_site_with_a_named_policy_is_judged_by_that_policy(
+    digits_model: Path, tmp_path: Path, run_here: RunHere
+) -> None:
+    site = tmp_path / "site"
+    prepare_site(site)
+    publish(site, [digits_model], policy_specs={"digits-cnn": "greedy"})
+    record_requests(site, digits_model)
+
+    options = ("--simulated", "--episodes", "2", "--requests", "10", "--policy", "random")
+    done = run_here("evaluate", f"--site={site}", *options, "--json", cwd=tmp_path)
+
+    assert done.returncode == 0, done.stderr
+    assert json.loads(done.stdout)["learned"] == "greedy"
+
+
+@pytest.mark.long
+def test_the_scenario_has_the_site_config_and_the_busy_members_and_shows_a_worse_policy(
+    digits_model: Path, tmp_path: Path
+) -> None:
+    prepare_site(tmp_path)
+    publish(
+        tmp_path,
+        [digits_model],
+        settings=["objective.error=7", 'lossy.always=["all", "confident-exits"]'],
+    )
+    with pytest.raises(InvalidInput, match="no device can be measured"):
+        fit_site_scenario(tmp_path)
+    with pytest.raises(InvalidInput, match="digits-cnn"):
+        fit_site_scenario(tmp_path, "digits")
+
+    record_requests(tmp_path, digits_model)
     found = fit_site_scenario(tmp_path, settings=["workload.deadline_s=0.9"])
     scenario = found.pair.scenario
     assert [device.name for device in found.devices] == ["busy"]
