@@ -4,21 +4,18 @@ from __future__ import annotations
 
 import functools
 import gc
-import itertools
 import os
 import re
 import signal
 import subprocess
 import sys
 import tempfile
-from collections import defaultdict
 from collections.abc import Generator, Sequence
 from pathlib import Path
 
 import pytest
 from hypothesis import settings
 
-from drlctl.runtime.host.job_thread import lower_priority
 from drlctl.runtime.host.steal import StealMeter, is_disturbed
 from tests.support.models.cache import built_model
 
@@ -42,14 +39,6 @@ settings.register_profile("quick", deadline=None, max_examples=10)
 settings.load_profile("any host")
 
 MAX_REPEATS = 2
-TIMED_GROUPS = ("timed-1", "timed-2")
-"""One for each core of a small CI machine."""
-TIMED_GROUP_OF_MODULE = defaultdict[Path, str](itertools.cycle(TIMED_GROUPS).__next__)
-UNTIMED_NICENESS = 5
-"""On a busy core, a timed test gets three times the CPU time of another test.
-
-With much more, the other live tests could miss their time limits.
-"""
 START_PROCESS = subprocess.Popen.__init__
 STARTS_A_NODE = re.compile(r"-m drlctl(\.\S+ --config| (serve|join) .*--exit-with-parent)")
 STEAL = pytest.StashKey[StealMeter]()
@@ -89,7 +78,7 @@ def pytest_itemcollected(item: pytest.Item) -> None:
     """
     if item.get_closest_marker("timed"):
         item.add_marker(pytest.mark.live)
-        item.add_marker(pytest.mark.xdist_group(choose_timed_group(item)))
+        item.add_marker(pytest.mark.xdist_group("timed"))
     if item.get_closest_marker("live"):
         item.add_marker(
             pytest.mark.flaky(
@@ -106,29 +95,18 @@ def pytest_itemcollected(item: pytest.Item) -> None:
         item.add_marker(pytest.mark.xdist_group(item.nodeid.partition("::")[0]))
 
 
-def choose_timed_group(item: pytest.Item) -> str:
-    """The group of a timed test.
-
-    The short tests form one group. The modules with long tests are dealt out to both groups,
-    because a single one would take longer than all other tests together.
-    """
-    if not item.get_closest_marker("long"):
-        return TIMED_GROUPS[0]
-    return TIMED_GROUP_OF_MODULE[item.path]
-
-
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
     """Start the long groups first, so that all processes finish at about the same time.
 
-    A process with timed tests builds the model. Meanwhile the others run the slow groups that do
-    not need it. No timed test comes after `make_way_for_timed_tests`.
+    The process with the timed tests builds the model. Meanwhile the others run the slow groups that
+    do not need it.
     """
     with_model = {group_of(item) for item in items if needs_model(item)}
     with_quick = {group_of(item) for item in items if not item.get_closest_marker("slow")}
 
     def turn(item: pytest.Item) -> int:
         group = group_of(item)
-        if group in TIMED_GROUPS:
+        if group == "timed":
             return 0
         if group in with_model:
             return 2
@@ -152,24 +130,16 @@ def needs_model(item: pytest.Item) -> bool:
 
 @pytest.hookimpl(wrapper=True, tryfirst=True)
 def pytest_runtest_protocol(item: pytest.Item) -> Generator[None, object, object]:
-    """Set the priority, and build the model before the test's timeout begins.
+    """Build the model before the test's timeout begins.
 
     Fail a test that starts nodes without the marker `live`.
     """
-    if not item.get_closest_marker("timed"):
-        make_way_for_timed_tests()
     if needs_model(item):
         built_model()
     with pytest.MonkeyPatch.context() as patch:
         if not item.get_closest_marker("live"):
             patch.setattr(subprocess.Popen, "__init__", start_no_node)
         return (yield)
-
-
-@functools.cache
-def make_way_for_timed_tests() -> None:
-    """Lower the priority of this process and its later children, once and for good."""
-    lower_priority(UNTIMED_NICENESS)
 
 
 def start_no_node(
