@@ -23,11 +23,17 @@ from tests.support.models.cache import built_model
 os.environ.pop("PYTHONDONTWRITEBYTECODE", None)
 sys.dont_write_bytecode = False
 SCRATCH = tempfile.TemporaryDirectory(prefix="drlctl-tests-")
-# So that tests neither see nor change the user's own models.
+# So that tests neither see nor change the user's own models and site.
 os.environ["XDG_DATA_HOME"] = SCRATCH.name
+for variable in ("DRLCTL_MODELS", "DRLCTL_SITE", "DRLCTL_MACHINE"):
+    os.environ.pop(variable, None)
+# This variable would move the models and the site into the cache, so tests get a link instead.
+if user_cache := os.environ.pop("DRLCTL_CACHE", None):
+    os.environ["XDG_CACHE_HOME"] = tempfile.mkdtemp(dir=SCRATCH.name)
+    Path(user_cache).mkdir(parents=True, exist_ok=True)
+    Path(os.environ["XDG_CACHE_HOME"], "drlctl").symlink_to(Path(user_cache).resolve())
 # An agent without a logger would leave a temporary folder behind.
 os.environ["SB3_LOGDIR"] = SCRATCH.name
-os.environ.pop("DRLCTL_MODELS", None)
 # An installation exposes only drlctl, but child processes import the networks and policies of tests
 # too.
 os.environ["PYTHONPATH"] = os.pathsep.join(
