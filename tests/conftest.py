@@ -23,11 +23,12 @@ from tests.support.models.cache import built_model
 os.environ.pop("PYTHONDONTWRITEBYTECODE", None)
 sys.dont_write_bytecode = False
 SCRATCH = tempfile.TemporaryDirectory(prefix="drlctl-tests-")
-# So that tests neither see nor change the user's own models and site.
+# So that tests neither see nor change the user's own models, site and keys.
 os.environ["XDG_DATA_HOME"] = SCRATCH.name
-for variable in ("DRLCTL_MODELS", "DRLCTL_SITE", "DRLCTL_MACHINE"):
+for variable in ("DRLCTL_MODELS", "DRLCTL_SITE", "DRLCTL_MACHINE", "DRLCTL_KEYS", "DRLCTL_TOKEN"):
     os.environ.pop(variable, None)
-# This variable would move the models and the site into the cache, so tests get a link instead.
+# DRLCTL_CACHE also moves the models and the site into the cache. To share only the cache, tests
+# reach it through a symbolic link in XDG_CACHE_HOME.
 if user_cache := os.environ.pop("DRLCTL_CACHE", None):
     os.environ["XDG_CACHE_HOME"] = tempfile.mkdtemp(dir=SCRATCH.name)
     Path(user_cache).mkdir(parents=True, exist_ok=True)
