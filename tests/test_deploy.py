@@ -107,6 +107,22 @@ def test_the_unit_follows_from_the_options(
     assert f'BindReadOnlyPaths=-"{readable}"' in lines
     assert ("PrivateDevices=yes" not in lines) == has_devices
 
+    # "+" runs them outside the sandbox, and with "-" the node also starts without a driver.
+    for command in ("nvidia-smi -L", "nvidia-modprobe -u -c 0"):
+        assert (f"ExecStartPre=-+timeout 60 {command}" in lines) == has_devices
+
+
+def test_only_the_node_gets_the_library_path(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The commands that load the GPU's driver run as root, and must not load a user's library."""
+    monkeypatch.setenv("LD_LIBRARY_PATH", "/home/shop/cuda")
+    save_first_boot(tmp_path, FirstBoot(options=NodeOptions(providers=("cuda",))))
+    lines = format_unit(make_node_unit(tmp_path), "shop").splitlines()
+    (line,) = [line for line in lines if "LD_LIBRARY_PATH" in line]
+    assert line.startswith('ExecStart="env" "LD_LIBRARY_PATH=/home/shop/cuda" "/')
+    assert 'BindReadOnlyPaths=-"/home/shop/cuda"' in lines
+
 
 def test_alerts_name_metrics_that_exist() -> None:
     reference = "".join(

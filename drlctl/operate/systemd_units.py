@@ -31,6 +31,16 @@ HIDDEN_FOLDERS = ("/home", "/root", "/run/user", "/tmp", "/var/tmp")  # noqa: S1
 SEARCH_PATHS = ("PYTHONPATH", "LD_LIBRARY_PATH")
 VARIABLES = (*SEARCH_PATHS, "DRLCTL_ALLOW", "DRLCTL_LOG", "CUDA_VISIBLE_DEVICES")
 """The environment variables that a unit inherits from the command that installs it."""
+LOAD_NVIDIA_DRIVER = (
+    "ExecStartPre=-+timeout 60 nvidia-smi -L",
+    "ExecStartPre=-+timeout 60 nvidia-modprobe -u -c 0",
+)
+"""Load the kernel modules, and create the device files of the GPUs and of unified memory.
+
+After a reboot, CUDA does that through a setuid program, which the sandbox forbids. "+" runs a
+command as root outside the sandbox, and "-" lets it fail, as on a host without the driver.
+Source: nvidia-modprobe(1), and systemd.service(5), "Special executable prefixes".
+"""
 
 
 def format_unit(unit: Unit, user: str) -> str:
@@ -42,9 +52,15 @@ def format_unit(unit: Unit, user: str) -> str:
     options = (read_machine(unit.folder) or read_first_boot(unit.folder)).options
     variables = {name: os.environ[name] for name in VARIABLES if name in os.environ}
     variables |= dict.fromkeys(("DRLCTL_CACHE", "XDG_CACHE_HOME"), f"{unit.folder}/cache")
+
+    # `Environment` also applies to the commands that run as root, which must not load these.
+    command = list(unit.command)
+    if libraries := variables.pop("LD_LIBRARY_PATH", ""):
+        command = ["env", f"LD_LIBRARY_PATH={libraries}", *command]
+
     own = [
         f"User={user}",
-        f"ExecStart={_quote_words(unit.command).replace('$', '$$')}",
+        f"ExecStart={_quote_words(command).replace('$', '$$')}",
         *(f"Environment={_quote_words([f'{name}={value}'])}" for name, value in variables.items()),
         f"BindPaths={_quote_words([unit.folder])}",
         _format_own_folder(unit),
@@ -61,6 +77,8 @@ def format_unit(unit: Unit, user: str) -> str:
         own.append("MemoryDenyWriteExecute=yes")
     if unit.name == "controller" or not _may_use_accelerator(options):
         own += ["PrivateDevices=yes", "PrivateUsers=yes", "ProtectClock=yes"]
+    else:
+        own += LOAD_NVIDIA_DRIVER
 
     template = resources.files(__package__).joinpath("unit.service").read_text(encoding="utf-8")
     return template.format(name=unit.name, own="\n".join(own))
