@@ -27,6 +27,15 @@ from drlctl.runtime.errors import OutOfMemory
 SYSTEM = Path("/")
 SMALL_BYTES = 32 << 20
 """Smaller allocations are made without a look at the free memory."""
+MEMORY_LIMITS = {
+    "memory.max": "anon|shmem",
+    "memory.high": "anon|shmem",
+    "memory.limit_in_bytes": "total_rss|total_shmem",
+}
+"""A group's file with a limit -> the counters in its `memory.stat` that use it up.
+
+Above `memory.high`, the kernel throttles the group. `shmem` includes the files of a tmpfs.
+"""
 OPEN_FILES = 8192
 """The limit of open files that a process asks for.
 
@@ -88,17 +97,16 @@ def read_processor_limit(system: Path = SYSTEM) -> float:
 def read_free_memory_bytes(system: Path = SYSTEM) -> int:
     """Memory that this process can still get from the machine and its control groups.
 
-    Cached files count as free.
+    Cached files count as free, but not those of a tmpfs, which the kernel cannot drop.
     """
     free = [int(psutil.virtual_memory().available)]
     for group in _list_groups("memory", system):
-        limit = _read(group / "memory.max") or _read(group / "memory.limit_in_bytes")
-        if limit.isdecimal():
-            used = re.findall(
-                r"^(?:anon|total_rss) (\d+)", _read(group / "memory.stat"), re.MULTILINE
-            )
-            free.append(int(limit) - sum(map(int, used)))
-    return min(free)
+        for file, counters in MEMORY_LIMITS.items():
+            if (limit := _read(group / file)).isdecimal():
+                statistics = _read(group / "memory.stat")
+                used = re.findall(rf"^(?:{counters}) (\d+)", statistics, re.MULTILINE)
+                free.append(int(limit) - sum(map(int, used)))
+    return max(0, min(free))
 
 
 def check_free_memory(what: str, needed_bytes: int) -> None:

@@ -82,6 +82,25 @@ def test_the_lowest_quota_above_this_process_holds(
             {"memory.max": "1000", "memory.stat": "anon 300\nfile 600\ninactive_anon 200"},
             700,
         ),
+        ("0::/", {"memory.max": "max", "memory.high": "800", "memory.stat": "anon 300"}, 500),
+        ("0::/", {"memory.max": "600", "memory.high": "800", "memory.stat": "anon 300"}, 300),
+        (f"0::/{SERVICE}", {f"{SERVICE}/memory.max": "900", "system.slice/memory.high": "70"}, 70),
+        # A group may exceed memory.high.
+        ("0::/", {"memory.high": "200", "memory.stat": "anon 300"}, 0),
+        # The files of a tmpfs are a part of `file` or `cache`, but cannot be dropped.
+        (
+            "0::/",
+            {"memory.max": "1000", "memory.stat": "anon 300\nfile 600\nshmem 400\nshmem_thp 9"},
+            300,
+        ),
+        (
+            "4:memory:/",
+            {
+                "memory/memory.limit_in_bytes": "1000",
+                "memory/memory.stat": "rss 5\nshmem 7\ntotal_rss 300\ntotal_shmem 400",
+            },
+            300,
+        ),
         ("0::/", {}, 5000),
     ],
 )
