@@ -8,9 +8,10 @@ from __future__ import annotations
 
 import heapq
 import math
+import os
 import tempfile
 from collections import Counter
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from copy import deepcopy
 from graphlib import TopologicalSorter
 from pathlib import Path
@@ -80,7 +81,7 @@ def read_graph(path: Path) -> onnx.ModelProto:
     check_formats(path, path.name)
     try:
         model = onnx.load(path, format="protobuf", load_external_data=False)
-        for tensor in filter(external_data_helper.uses_external_data, _walk_tensors(model.graph)):
+        for tensor in filter(external_data_helper.uses_external_data, _walk_tensors(model)):
             _read_external(tensor, path)
         if model.ByteSize() > MAX_BYTES:
             raise ValueError(
@@ -123,37 +124,71 @@ def external_files(path: Path) -> set[str]:
 
     return {
         entry.value
-        for tensor in _walk_tensors(model.graph)
+        for tensor in _walk_tensors(model)
         for entry in tensor.external_data
         if entry.key == "location"
     }
 
 
-def _walk_tensors(graph: onnx.GraphProto) -> Iterator[onnx.TensorProto]:
-    """The weights and constants of a graph, and of the graphs in its operators."""
+def _walk_tensors(model: onnx.ModelProto) -> Iterator[onnx.TensorProto]:
+    """The weights and constants of a model, also those in its functions and nested graphs."""
+    yield from _walk_graph(model.graph)
+    for function in model.functions:
+        yield from _walk_attributes(function.attribute_proto)
+        for node in function.node:
+            yield from _walk_attributes(node.attribute)
+
+
+def _walk_graph(graph: onnx.GraphProto) -> Iterator[onnx.TensorProto]:
     yield from graph.initializer
-    for attribute in (attribute for node in graph.node for attribute in node.attribute):
+    for sparse in graph.sparse_initializer:
+        yield from (sparse.values, sparse.indices)
+    for node in graph.node:
+        yield from _walk_attributes(node.attribute)
+
+
+def _walk_attributes(attributes: Iterable[onnx.AttributeProto]) -> Iterator[onnx.TensorProto]:
+    for attribute in attributes:
         if attribute.HasField("t"):
             yield attribute.t
+        if attribute.HasField("sparse_tensor"):
+            yield from (attribute.sparse_tensor.values, attribute.sparse_tensor.indices)
         if attribute.HasField("g"):
-            yield from _walk_tensors(attribute.g)
+            yield from _walk_graph(attribute.g)
+
+
+def _locate_weights(location: str, model_path: Path) -> Path:
+    """The file that a model names for its weights. Raises ValueError if it may not read that.
+
+    The name must be in the model's folder. If it is a link, it must stay there, or lead to where
+    the model's own link leads, or into the hub's cache that has the model.
+    """
+    folder = model_path.parent.resolve()
+    named = Path(os.path.normpath(folder / location))
+    target = named.resolve()
+    stores = (folder, model_path.resolve().parent, *_list_hub_stores(folder))
+    if not (named.is_relative_to(folder) and any(map(target.is_relative_to, stores))):
+        raise ValueError(f"its weights {location!r} are not inside its folder; copy them there")
+    return target
+
+
+def _list_hub_stores(folder: Path) -> list[Path]:
+    """Where the hub's cache keeps the contents of a snapshot's folder; empty for other folders.
+
+    The files in CACHE/models--OWNER--NAME/snapshots are links into the `blobs` beside it. Large
+    ones lead on to CACHE/blobs, which all repositories share. Source: huggingface_hub 2.9.
+    """
+    for parent in folder.parents:
+        repository = parent.parent
+        if parent.name == "snapshots" and repository.name.startswith("models--"):
+            return [repository / "blobs", repository.parent / "blobs"]
+    return []
 
 
 def _read_external(tensor: onnx.TensorProto, model_path: Path) -> None:
-    """Load a tensor's external data.
-
-    The file must be in the model's folder or, as in the hub's cache, in that of the link's target.
-    """
+    """Load a tensor's external data."""
     place = external_data_helper.ExternalDataInfo(tensor)
-    path = (model_path.parent / place.location).resolve()
-    if not any(
-        path.is_relative_to(folder)
-        for folder in (model_path.parent.resolve(), model_path.resolve().parent)
-    ):
-        raise ValueError(
-            f"its weights {place.location!r} are not inside its folder; copy them there"
-        )
-
+    path = _locate_weights(place.location, model_path)
     with path.open("rb") as file:
         file.seek(place.offset or 0)
         tensor.raw_data = file.read(min(place.length or MAX_BYTES, path.stat().st_size))
@@ -248,7 +283,7 @@ def detect_precision(model: onnx.ModelProto) -> str:
         for part in ("uantizeLinear", "QLinear", "Integer", "NBits")
     ):
         return "quantised"
-    if any(tensor.data_type == TensorProto.FLOAT16 for tensor in _walk_tensors(model.graph)):
+    if any(tensor.data_type == TensorProto.FLOAT16 for tensor in _walk_tensors(model)):
         return "float16"
     return ""
 
@@ -272,7 +307,7 @@ def measure_graph(model: onnx.ModelProto) -> tuple[int, int]:
     graph = model.graph
     shapes = collect_shapes(graph)
     num_parameters = sum(
-        math.prod(tensor.dims) for tensor in _walk_tensors(graph) if tensor.data_type in _WEIGHTS
+        math.prod(tensor.dims) for tensor in _walk_graph(graph) if tensor.data_type in _WEIGHTS
     )
     return num_parameters, sum(count_node_flops(node, shapes) for node in graph.node)
 
