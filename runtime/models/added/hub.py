@@ -28,10 +28,12 @@ from drlctl.runtime.models.added.published import (
     MODULES,
     POOLING,
     PREPROCESSOR,
+    PROCESSOR,
     SENTENCE_CONFIGS,
     TOKENIZER,
     TOKENIZER_CONFIG,
     find_config_folder,
+    find_preprocessor,
     read_config,
 )
 from drlctl.runtime.models.spec.formats import IS_GENERATIVE, check_formats
@@ -58,6 +60,7 @@ CONFIGURATIONS = (
     TOKENIZER,
     TOKENIZER_CONFIG,
     *SENTENCE_CONFIGS,
+    PROCESSOR,
 )
 _VOCABULARIES = ("vocab.txt", "vocab.json")
 _TOKENIZER_PARTS = (*_VOCABULARIES, "merges.txt", "special_tokens_map.json", "added_tokens.json")
@@ -171,7 +174,7 @@ def load_tokenizer(folder: Path) -> Any:
     Raises InvalidModel and MissingExtra.
     """
     has_vocabulary = any((folder / name).is_file() for name in (TOKENIZER, *_VOCABULARIES))
-    if not has_vocabulary or (folder / PREPROCESSOR).is_file():
+    if not has_vocabulary or find_preprocessor(folder):
         return None
 
     transformers = _import_package("transformers", "hub")

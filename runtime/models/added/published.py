@@ -17,7 +17,7 @@ import math
 import re
 from collections.abc import Collection, Mapping
 from pathlib import Path
-from typing import Annotated, Any, TypeVar
+from typing import Annotated, Any, NamedTuple, TypeVar
 
 import msgspec
 from msgspec import Meta, Struct
@@ -31,6 +31,7 @@ log = logging.getLogger(__name__)
 
 CONFIG = "config.json"
 PREPROCESSOR = "preprocessor_config.json"
+PROCESSOR = "processor_config.json"
 MODULES = "modules.json"
 POOLING = "1_Pooling/config.json"
 TOKENIZER = "tokenizer.json"
@@ -57,8 +58,8 @@ def read_published_settings(folder: Path | None, metadata: Mapping[str, str]) ->
     sources = _read_ultralytics(metadata) or _find_class_names(metadata)
     if folder is not None:
         config = read_config(folder)
-        if (folder / PREPROCESSOR).is_file():
-            sources += _read_preprocessor(folder / PREPROCESSOR, str(config.get("model_type")))
+        if preprocessor := find_preprocessor(folder):
+            sources += _read_preprocessor(preprocessor, str(config.get("model_type")))
         if "pretrained_cfg" in config:
             sources += _read_timm(_convert(config, _Timm, folder / CONFIG))
         elif config.keys() & {"architectures", "id2label"}:
@@ -79,7 +80,7 @@ def find_config_folder(onnx_file: Path) -> Path:
     Links are not resolved, because the hub's cache consists of links.
     """
     folder = onnx_file.absolute().parent
-    has_own = (folder / CONFIG).is_file() or (folder / PREPROCESSOR).is_file()
+    has_own = any((folder / name).is_file() for name in (CONFIG, PREPROCESSOR, PROCESSOR))
     if folder.name == "onnx" and not has_own:
         return folder.parent
     return folder
@@ -100,7 +101,11 @@ def read_config(folder: Path) -> dict[str, Any]:
 
 def _read(path: Path) -> dict[str, Any]:
     """The entries of a JSON object that are not null."""
-    return {key: value for key, value in _parse(path, dict[str, Any]).items() if value is not None}
+    return _drop_nulls(_parse(path, dict[str, Any]))
+
+
+def _drop_nulls(content: dict[str, Any]) -> dict[str, Any]:
+    return {key: value for key, value in content.items() if value is not None}
 
 
 def _parse(path: Path, kind: type[T]) -> T:
@@ -137,7 +142,30 @@ def _order_names(labels: list[str] | dict[int, str]) -> tuple[str, ...] | None:
 
 
 # ----------------------------------------------------------------
-# transformers: preprocessor_config.json
+# transformers: processor_config.json and preprocessor_config.json
+
+
+class PreprocessorConfig(NamedTuple):
+    """The settings of an image processor or a feature extractor, and the file that has them."""
+
+    path: Path
+    content: dict[str, Any]
+
+
+def find_preprocessor(folder: Path) -> PreprocessorConfig | None:
+    """How a model's images or sounds are preprocessed; None if its folder does not say.
+
+    As in transformers 5, a section of PROCESSOR counts before PREPROCESSOR. Raises InvalidModel.
+    """
+    sections = _read(folder / PROCESSOR) if (folder / PROCESSOR).is_file() else {}
+    for name in ("image_processor", "feature_extractor", "audio_processor"):
+        if name in sections:
+            section = _convert(sections[name], dict[str, Any], f"{name} in {folder / PROCESSOR}")
+            return PreprocessorConfig(folder / PROCESSOR, _drop_nulls(section))
+
+    if (folder / PREPROCESSOR).is_file():
+        return PreprocessorConfig(folder / PREPROCESSOR, _read(folder / PREPROCESSOR))
+    return None
 
 
 class _Size(Struct, frozen=True):
@@ -207,8 +235,8 @@ _CONVNEXT_STRETCHES = 384
 """From this size on, ConvNextImageProcessor does not crop."""
 
 
-def _read_preprocessor(path: Path, model_type: str) -> list[Source]:
-    content = _read(path)
+def _read_preprocessor(config: PreprocessorConfig, model_type: str) -> list[Source]:
+    path, content = config
     if "image_processor_type" in content:
         key = "image_processor_type"
     else:
@@ -223,7 +251,7 @@ def _read_preprocessor(path: Path, model_type: str) -> list[Source]:
     if kind == "wav2vec2":
         return [
             Source(
-                PREPROCESSOR,
+                path.name,
                 Settings(
                     sampling_rate_hz=processor.sampling_rate, standardise=processor.do_normalize
                 ),
@@ -238,9 +266,9 @@ def _read_preprocessor(path: Path, model_type: str) -> list[Source]:
     interpolation = None if processor.resample is None else _RESAMPLE.get(processor.resample)
     may_have_own_steps = bool(named) and not defaults
     return [
-        Source(PREPROCESSOR if exact and defaults else ASSUMED, geometry),
+        Source(path.name if exact and defaults else ASSUMED, geometry),
         Source(
-            ASSUMED if may_have_own_steps else PREPROCESSOR,
+            ASSUMED if may_have_own_steps else path.name,
             replace(_infer_normalisation(processor), interpolation=interpolation),
         ),
     ]

@@ -89,6 +89,7 @@ def test_only_safetensors_and_configurations_are_downloaded(hub: FakeHub) -> Non
     needed = {
         "config.json",
         "preprocessor_config.json",
+        "processor_config.json",
         "model.safetensors.index.json",
         "model-00001-of-00002.safetensors",
     }

@@ -15,6 +15,7 @@ from drlctl.runtime.errors import InvalidModel
 from drlctl.runtime.models.added.published import (
     CONFIG,
     PREPROCESSOR,
+    PROCESSOR,
     find_config_folder,
     read_published_settings,
 )
@@ -45,7 +46,7 @@ def prepared(settings: Any) -> np.ndarray:
         )
         left, top = (
             round(rest / 2) if settings.rounding == "even" else rest // 2
-            for rest in np.subtract(image.size, (width, height))
+            for rest in np.subtract(image.size, (width, height)).tolist()
         )
         image = image.crop((left, top, left + width, top + height))
 
@@ -299,3 +300,29 @@ def test_the_folder_of_a_link_in_the_cache_of_the_hub(tmp_path: Path) -> None:
     assert find_config_folder(link) == tmp_path / "snapshot"
     (link.parent / CONFIG).touch()
     assert find_config_folder(link) == link.parent
+
+
+@pytest.mark.slow
+def test_the_processors_that_transformers_5_saves_are_read(tmp_path: Path) -> None:
+    """Their file has a section for each part, which counts before an older file."""
+    transformers = pytest.importorskip("transformers", reason="needs the extra `hub`")
+    images = transformers.CLIPImageProcessorPil(image_mean=[0.1, 0.2, 0.3])
+    transformers.CLIPProcessor(images, transformers.CLIPTokenizer()).save_pretrained(tmp_path)
+    settings, origins = read(tmp_path, {PREPROCESSOR: {"image_mean": 0.9}})
+    assert set(origins.values()) == {PROCESSOR}
+    np.testing.assert_allclose(prepared(settings), images(PHOTOGRAPH).pixel_values[0], atol=1e-5)
+
+    (tmp_path / "vocab.json").write_text('{"<pad>": 0}')
+    transformers.Wav2Vec2Processor(
+        transformers.Wav2Vec2FeatureExtractor(sampling_rate=8000),
+        transformers.Wav2Vec2CTCTokenizer(tmp_path / "vocab.json"),
+    ).save_pretrained(tmp_path)
+    assert read(tmp_path, {})[0].sampling_rate_hz == 8000
+
+
+def test_a_processor_without_sections_leaves_the_settings_to_the_older_file(tmp_path: Path) -> None:
+    files = {PROCESSOR: {"processor_class": "CLIPProcessor"}, PREPROCESSOR: {"image_mean": 0.25}}
+    settings, origins = read(tmp_path, files)
+    assert (settings.mean, origins["mean"]) == ((0.25,) * 3, PREPROCESSOR)
+    with pytest.raises(InvalidModel, match=f"image_processor in .*{PROCESSOR}"):
+        read(tmp_path, {PROCESSOR: {"image_processor": "CLIP"}})
