@@ -27,6 +27,12 @@ from scripts import install
 ROOT = Path(__file__).parents[1]
 PROJECT = tomllib.loads((ROOT / "pyproject.toml").read_text(encoding="utf-8"))["project"]
 FOLDERS = ("drlctl", *install.LINKS)
+DECLARED = [
+    Requirement(text)
+    for texts in (PROJECT["dependencies"], *PROJECT["optional-dependencies"].values())
+    for text in texts
+    if not text.startswith("drlctl[")
+]
 
 
 def git(folder: Path, *arguments: str) -> str:
@@ -163,12 +169,7 @@ def test_changelog_and_citation_follow_the_version() -> None:
 def test_the_lock_has_every_requirement_within_its_range() -> None:
     lines = (ROOT / "constraints.txt").read_text(encoding="utf-8").splitlines()
     pins = [Requirement(line) for line in lines if not line.startswith("#")]
-    declared = [
-        Requirement(text)
-        for texts in (PROJECT["dependencies"], *PROJECT["optional-dependencies"].values())
-        for text in texts
-    ]
-    for wanted in (each for each in declared if each.name != "drlctl"):
+    for wanted in DECLARED:
         versions = [
             next(iter(pin.specifier)).version
             for pin in pins
@@ -178,7 +179,18 @@ def test_the_lock_has_every_requirement_within_its_range() -> None:
         assert all(version in wanted.specifier for version in versions), (
             f"{wanted} excludes {versions}: run `make lock`"
         )
-        assert ">=" in str(wanted.specifier), f"{wanted} needs a lower bound"
+
+
+def test_every_requirement_ends_below_the_next_breaking_version() -> None:
+    """That is the one after the locked version. Only `make newest` tests tokenizers 1."""
+    lock = (ROOT / "constraints.txt").read_text(encoding="utf-8") + "tokenizers==1.0\n"
+    for wanted in DECLARED:
+        pins = re.findall(rf"^{canonicalize_name(wanted.name)}==(\S+)", lock, re.MULTILINE)
+        tested = max(map(Version, pins))
+        breaking = f"{tested.major + 1}" if tested.major else f"0.{tested.minor + 1}"
+        bounds = {each.operator: each.version for each in wanted.specifier}
+        assert ">=" in bounds, f"{wanted} needs a lower bound"
+        assert bounds.get("<") == breaking, f"{wanted} must end with <{breaking}"
 
 
 @pytest.mark.slow

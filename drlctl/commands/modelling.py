@@ -76,10 +76,10 @@ VariantsOption = Annotated[
 ]
 
 
-def _make_setting(text: str, *names: str, **limits: float) -> Any:
+def _make_setting(text: str, *names: str, **limits: Any) -> Any:
     """An option whose default comes from the model's configuration, or is assumed."""
     help_text = f"{text} [default: as published or assumed]."
-    return typer.Option(*names, help=help_text, show_default=False, **limits)  # type: ignore[arg-type]
+    return typer.Option(*names, help=help_text, show_default=False, **limits)
 
 
 def add_command(

@@ -10,24 +10,19 @@ import zlib
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from functools import lru_cache
-from typing import TYPE_CHECKING, Annotated, Literal, NamedTuple
+from typing import Annotated, Literal, NamedTuple
 
 import msgspec
 import numpy as np
 
 from drlctl.runtime.artifacts.tensor_types import TensorType
+from drlctl.runtime.artifacts.tokenizer import TextEncoder, load_encoder
 from drlctl.runtime.errors import InvalidModel, InvalidTensor, OutOfMemory
 from drlctl.runtime.host.limits import read_free_memory_bytes
+from drlctl.runtime.host.software import find_version
 
-if TYPE_CHECKING:
-    from tokenizers import Encoding, Tokenizer
-
-TOKEN_INPUTS = {
-    "input_ids": "ids",
-    "attention_mask": "attention_mask",
-    "token_type_ids": "type_ids",
-}
-"""The name of a network's input -> that of its values in a `tokenizers.Encoding`."""
+TOKEN_INPUTS = ("input_ids", "attention_mask", "token_type_ids")
+"""The inputs of a network that a tokenizer fills."""
 TEXT_FIELDS = ("text", "text_pair")
 """The names of a request's texts, as in the pipelines of transformers."""
 MAX_TEXT_CHARS = 100_000
@@ -83,7 +78,7 @@ def are_token_inputs(types: Sequence[TensorType]) -> bool:
         and own.shape[0] in (1, None)
         for own in types
     )
-    return are_rows and {"input_ids"} <= names <= TOKEN_INPUTS.keys()
+    return are_rows and {"input_ids"} <= names <= set(TOKEN_INPUTS)
 
 
 def decode_text(content: bytes | bytearray | memoryview) -> str:
@@ -129,47 +124,28 @@ def tokenize(spec: TextInput, texts: Sequence[str], types: Sequence[TensorType])
     max_tokens = min(spec.max_tokens, fixed_length or MAX_TOKENS)
     with _report_broken_tokenizer():
         tokenizer = _load_tokenizer(spec)
-        parts = tokenizer.encode_batch_fast(texts, add_special_tokens=False)  # it releases the GIL
-        room = max_tokens - tokenizer.num_special_tokens_to_add(is_pair=len(texts) > 1)
-        is_truncated = sum(map(len, parts)) > room
-        _truncate(parts, room, spec.truncation_side)
-        encoding = tokenizer.post_process(parts[0], parts[1] if len(parts) > 1 else None)
-        if fixed_length:
-            encoding.pad(fixed_length, pad_id=tokenizer.token_to_id(spec.pad_token) or 0)
-        tensors = [
-            np.array([getattr(encoding, TOKEN_INPUTS[own.name])], own.dtype) for own in types
-        ]
-    return Tokens(tensors, is_truncated)
+        encoded = tokenizer.encode(texts, max_tokens, spec.truncation_side)
+        pad_id = tokenizer.find_id(spec.pad_token) or 0
 
-
-def _truncate(parts: list[Encoding], room: int, side: str) -> None:
-    """Shorten the longer text first, as the tokenizer's own truncation does.
-
-    That one also builds every combination of the pieces that it cuts off a pair, which took 2 GB
-    for 40 kB of text. Here, a second truncation replaces those pieces by a single token.
-    """
-    for index, part in enumerate(sorted(parts, key=len)):
-        length = min(len(part), room // (len(parts) - index))
-        part.truncate(length + 1, direction=side)
-        part.truncate(length, direction=side)
-        room -= length
+        num_pads = fixed_length - len(encoded.ids) if fixed_length else 0
+        rows = {
+            "input_ids": encoded.ids + [pad_id] * num_pads,
+            "attention_mask": [1] * len(encoded.ids) + [0] * num_pads,
+            "token_type_ids": encoded.type_ids + [0] * num_pads,
+        }
+        tensors = [np.array([rows[own.name]], own.dtype) for own in types]
+    return Tokens(tensors, encoded.is_truncated)
 
 
 @lru_cache(maxsize=8)
-def _load_tokenizer(spec: TextInput) -> Tokenizer:
-    from tokenizers import Tokenizer  # only text models need its memory
-
+def _load_tokenizer(spec: TextInput) -> TextEncoder:
     if spec.memory_bytes > (free_bytes := read_free_memory_bytes()):
         raise OutOfMemory(
             f"the model's tokenizer needs {spec.memory_bytes / 1e6:.0f} MB, but"
             f" {free_bytes / 1e6:.0f} MB are free; send tokens, or add memory"
         )
-    tokenizer = Tokenizer.from_buffer(
-        zlib.decompressobj().decompress(spec.tokenizer, MAX_TOKENIZER_BYTES)
-    )
-    tokenizer.no_truncation()
-    tokenizer.no_padding()
-    return tokenizer
+    content = zlib.decompressobj().decompress(spec.tokenizer, MAX_TOKENIZER_BYTES)
+    return load_encoder(content.decode())
 
 
 @contextmanager
@@ -180,5 +156,7 @@ def _report_broken_tokenizer() -> Iterator[None]:
         raise
     except BaseException as exc:  # a panic of its Rust code is no Exception
         raise InvalidModel(
-            f"the model's tokenizer.json does not work: {exc}; correct it, and add the model again"
+            f"the model's tokenizer.json fails with tokenizers {find_version('tokenizers')}:"
+            f" {exc}; upgrade tokenizers if a newer version wrote the file, or correct the file and"
+            " add the model again"
         ) from exc

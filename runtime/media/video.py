@@ -302,14 +302,7 @@ def _open(source: str, stack: ExitStack) -> InputContainer:
         address: str | IO[bytes], kind: str | None = None, **options: str
     ) -> InputContainer:
         return stack.enter_context(
-            av.open(
-                address,
-                "r",
-                format=kind,
-                options=options,
-                timeout=SILENCE_S,
-                metadata_errors="replace",
-            )
+            av.open(address, "r", format=kind, options=options, timeout=SILENCE_S)
         )
 
     if _is_camera(source):

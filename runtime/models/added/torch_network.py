@@ -53,7 +53,7 @@ def list_token_inputs(spec: ModelSpec) -> list[str]:
     return [
         name
         for name in inspect.signature(network.forward).parameters
-        if name in TOKEN_INPUTS.keys() - unused
+        if name in set(TOKEN_INPUTS) - unused
     ]
 
 

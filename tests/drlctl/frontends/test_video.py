@@ -44,9 +44,9 @@ def write_video(
     is_mov = path.suffix == ".mov"
     with av.open(str(path), "w") as container:
         track = container.add_stream("png" if is_mov else "ffv1", rate=frames_per_s)
-        track.height, track.width = frames[0].shape[:2]
+        track.codec_context.height, track.codec_context.width = frames[0].shape[:2]
         track.codec_context.color_trc = transfer
-        track.pix_fmt = "rgb24" if is_mov else "bgr0"
+        track.codec_context.pix_fmt = "rgb24" if is_mov else "bgr0"
         for pixels in frames:
             container.mux(track.encode(av.VideoFrame.from_ndarray(pixels, "rgb24")))
         container.mux(track.encode())

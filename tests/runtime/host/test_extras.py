@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 import sys
 
 import pytest
@@ -15,7 +16,7 @@ def test_the_command_names_this_python_and_the_packages(monkeypatch: pytest.Monk
     monkeypatch.setattr(extras, "find_spec", lambda name: name)
     words = extras.make_install_command("ray", "video")
     assert words[:4] == ["/my env/python", "-m", "pip", "install"]
-    assert [word.partition(">=")[0] for word in words[4:]] == ["ray", "av"]
+    assert [re.split("[<>]", word)[0] for word in words[4:]] == ["ray", "av"]
     with pytest.raises(InvalidInput, match="unknown extra 'hubb'"):
         extras.make_install_command("hubb")
 

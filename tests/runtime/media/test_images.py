@@ -307,8 +307,8 @@ def test_a_header_of_countless_parts_is_refused() -> None:
 def test_a_small_machine_refuses_a_tiff_of_countless_strips(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    content = encode(Image.new("L", (1, 30_000)), "TIFF", tiffinfo={ExifTags.Base.RowsPerStrip: 1})
-    assert read_header(content).height == 30_000
+    content = encode(Image.new("L", (1, 60_000)), "TIFF", tiffinfo={ExifTags.Base.RowsPerStrip: 1})
+    assert read_header(content).height == 60_000
     monkeypatch.setattr("drlctl.runtime.host.limits.read_free_memory_bytes", lambda: 10e6)
     with pytest.raises(OutOfMemory):
         read_header(content)
