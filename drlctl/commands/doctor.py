@@ -28,8 +28,8 @@ def command(
 ) -> None:
     """Check this installation, or add optional features.
 
-    It checks packages, CPUs, memory, the loopback interface, the cache, models and scenarios. The
-    exit code is 1 if an essential check fails.
+    It tries each installed feature, and checks CPUs, memory, the loopback interface, the cache and
+    models. The exit code is 1 if a check fails.
     """
     if install and as_json:
         raise typer.BadParameter("--install prints no JSON; leave out --json")

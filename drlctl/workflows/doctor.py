@@ -10,13 +10,13 @@ import platform
 import tempfile
 import time
 from collections import Counter
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
 from typing import Literal
 
 import msgspec
 import psutil
 
-from drlctl.envs.scenario import list_shipped_scenarios, load_scenario
 from drlctl.runtime.artifacts.manifest import MANIFEST_NAME, load_manifest
 from drlctl.runtime.errors import DrlctlError
 from drlctl.runtime.host.extras import list_requirements
@@ -27,10 +27,15 @@ from drlctl.runtime.messages import Ping
 from drlctl.runtime.storage.files import get_cache_dir, get_models_dir
 from drlctl.runtime.transport.frames import from_frames, to_frames
 from drlctl.runtime.transport.sockets import Context, Poller
+from drlctl.workflows.feature_trials import TRIALS, run_trials
 
 Verdict = Literal["ok", "warn", "fail"]
 
 THREAD_VARIABLES = ("OMP_NUM_THREADS", "OPENBLAS_NUM_THREADS", "MKL_NUM_THREADS")
+USUAL_EXTRAS = ("", "site", "train", "report")
+"""The README's commands need these, so they have a row even if they are not installed."""
+NUM_PARALLEL_TRIALS = 2
+"""Each may load torch, which takes 0.5 GB."""
 
 NUM_ECHOES = 200
 ECHO_TIMEOUT_S = 2.0
@@ -49,10 +54,10 @@ class Check(msgspec.Struct, frozen=True, kw_only=True):
 
 
 def examine() -> list[Check]:
-    """Run all checks. `fail`: drlctl does not work here; `warn`: a part of it does not."""
+    """Run all checks. `fail`: something installed does not work; `warn`: something is lacking."""
     return [
         _check_python(),
-        *map(_check_packages, ("", "site", "train", "report")),
+        *_check_features(),
         _check_inference(),
         _check_cores(),
         _check_threads(),
@@ -60,7 +65,6 @@ def examine() -> list[Check]:
         _check_loopback(),
         _check_cache(),
         _check_models(),
-        *map(_check_scenario, list_shipped_scenarios()),
     ]
 
 
@@ -78,22 +82,33 @@ def _check_python() -> Check:
     return Check(name="python", verdict="ok", detail=detail)
 
 
-def _check_packages(extra: str) -> Check:
-    """The packages of an extra, or with "" those that drlctl always needs.
+def _check_features() -> list[Check]:
+    extras = dict.fromkeys(trial.extra for trial in TRIALS)
+    with ThreadPoolExecutor(NUM_PARALLEL_TRIALS) as pool:
+        return [check for check in pool.map(_check_packages, extras) if check]
 
-    `_check_inference` checks ONNX Runtime.
+
+def _check_packages(extra: str) -> Check | None:
+    """Try the packages of an extra, or with "" those that drlctl always needs.
+
+    The result is None for an unusual extra that is not installed.
     """
+    # ONNX Runtime also comes under other names.
     found = {name: find_version(name) for name in list_requirements(extra) if name != "onnxruntime"}
-    detail = ", ".join(f"{name} {number or 'MISSING'}" for name, number in found.items())
+    versions = ", ".join(f"{name} {number or 'MISSING'}" for name, number in found.items())
     name = f"extra {extra}" if extra else "packages"
-    if all(found.values()):
-        return Check(name=name, verdict="ok", detail=detail)
-    return Check(
-        name=name,
-        verdict="warn" if extra else "fail",
-        detail=detail,
-        fix=f"drlctl doctor --install {extra}",
-    )
+    install = f"drlctl doctor --install {extra}".strip()
+    if not all(found.values()):
+        missing = Check(
+            name=name, verdict="warn" if extra else "fail", detail=versions, fix=install
+        )
+        return missing if extra in USUAL_EXTRAS else None
+
+    if problem := run_trials(extra):
+        fix = f"`{install}` installs supported versions; if you have those, reinstall them"
+        return Check(name=name, verdict="fail", detail=f"{problem} ({versions})", fix=fix)
+    actions = ", ".join(trial.action for trial in TRIALS if trial.extra == extra)
+    return Check(name=name, verdict="ok", detail=f"can {actions} ({versions})")
 
 
 def _check_inference() -> Check:
@@ -260,19 +275,3 @@ def _check_models() -> Check:
         kind if count == 1 else f"{kind} in {count} builds" for kind, count in builds.items()
     )
     return Check(name="models", verdict="ok", detail=detail)
-
-
-def _check_scenario(name: str) -> Check:
-    try:
-        scenario = load_scenario(name)
-    except DrlctlError as exc:
-        return Check(
-            name=f"scenario {name}",
-            verdict="fail",
-            detail=str(exc),
-            fix="restore the file that was shipped",
-        )
-
-    return Check(
-        name=f"scenario {name}", verdict="ok", detail=scenario.description or scenario.model
-    )

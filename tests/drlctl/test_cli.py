@@ -289,9 +289,15 @@ def test_a_live_evaluation_refuses_the_options_of_a_simulated_one(
     assert "need --simulated" in done.stderr
 
 
-def test_doctor_as_json() -> None:
+@pytest.fixture
+def _without_trials(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("drlctl.workflows.doctor.run_trials", lambda _: "")
+
+
+@pytest.mark.usefixtures("_without_trials")
+def test_doctor_as_json(tmp_path: Path, run_here: RunHere) -> None:
     """`doctor --json` lists all checks, and its exit code is 1 if one fails."""
-    done = run_cli("doctor", "--json")
+    done = run_here("doctor", "--json", cwd=tmp_path)
     report = json.loads(done.stdout)
     assert done.returncode == (0 if report["fit"] else 1)
     assert {check["verdict"] for check in report["checks"]} <= {"ok", "warn", "fail"}
@@ -300,6 +306,7 @@ def test_doctor_as_json() -> None:
     }
 
 
+@pytest.mark.usefixtures("_without_trials")
 def test_doctor_fails_when_the_cache_cannot_be_written(tmp_path: Path, run_here: RunHere) -> None:
     """`doctor` explains how to correct a cache folder that cannot be written."""
     (tmp_path / "file").write_text("")
@@ -308,6 +315,7 @@ def test_doctor_fails_when_the_cache_cannot_be_written(tmp_path: Path, run_here:
     assert "fail: cache: set DRLCTL_CACHE" in done.stdout
 
 
+@pytest.mark.usefixtures("_without_trials")
 def test_doctor_counts_builds_of_a_model(
     digits_model: Path, tmp_path: Path, run_here: RunHere
 ) -> None:
