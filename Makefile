@@ -20,7 +20,7 @@ MISSING_LINKS := $(foreach name,agents envs experiments runtime,$(if $(wildcard 
 export OMP_NUM_THREADS ?= 1
 
 .DEFAULT_GOAL := help
-.PHONY: help demo test long quick pages soak providers servers mac arm cluster lowest lock kept scorecard check bench docs clean install
+.PHONY: help demo test long quick pages soak providers servers mac arm cluster lowest newest lock kept scorecard check bench docs clean install
 
 help:  ## show this
 	@sed -n 's/^\([a-z]*\):.*## \(.*\)/  make \1\t\2/p' $(MAKEFILE_LIST) | expand -t 16
@@ -81,6 +81,10 @@ cluster: $(STAMP)  ## the Kubernetes manifests on a real cluster with four nodes
 lowest: $(STAMP)  ## some tests on the last commit, installed from a zip archive with the lowest declared versions, without torch
 	@echo "== pytest with the lowest declared versions"
 	@scripts/lowest.sh $(LOWEST_EXTRAS) $(or $(ARGS),$(LOWEST_TESTS))
+
+newest: $(STAMP)  ## requests to the last commit, installed as a wheel and from a git URL with the newest allowed versions, without torch
+	@echo "== installations with the newest allowed versions"
+	@scripts/newest.sh
 
 lock: $(STAMP)  ## write constraints.txt for the ranges in pyproject.toml; ARGS=--upgrade takes the newest versions, except of torch
 	@{ grep '^torch==' constraints.txt; echo 'onnxruntime-openvino; sys_platform == "linux" and platform_machine == "x86_64"'; } | \
