@@ -27,7 +27,7 @@ from drlctl.runtime.errors import InvalidConfig
 from drlctl.runtime.inference.batching import DEFAULT_BATCHING, BatchingConfig
 from drlctl.runtime.inference.cache import CacheConfig
 from drlctl.runtime.inference.filter import FilterConfig
-from drlctl.runtime.inference.providers import CPU, append_cpu
+from drlctl.runtime.inference.providers import CPU, append_fallbacks
 from drlctl.runtime.inference.tenancy import ONE_TENANT, TenancyConfig
 from drlctl.runtime.messages import TIERS, Tier
 from drlctl.runtime.messages.common import LARGEST, AtLeastOne, NotNegative, Positive
@@ -133,7 +133,7 @@ class TierConfig(Config, kw_only=True):
 
     def __post_init__(self) -> None:
         super().__post_init__()
-        append_cpu(self.providers or ())  # called only for its check of the names
+        append_fallbacks(self.providers or ())  # called only for its check of the names
 
     @property
     def emulated(self) -> bool:

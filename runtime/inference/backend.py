@@ -35,6 +35,7 @@ from drlctl.runtime.artifacts.tensor_types import TEXT
 from drlctl.runtime.host.logs import log_state
 from drlctl.runtime.inference.backend_client import BackendConnection, BackendError
 from drlctl.runtime.inference.deviation import TOLERANCE, measure_deviation
+from drlctl.runtime.inference.precision import agree
 from drlctl.runtime.inference.providers import BACKEND, MAX_BACKEND_WORKERS, BackendConfig
 from drlctl.runtime.inference.sessions import Feed, ProviderSession
 from drlctl.runtime.transport.codecs.payload import MAX_TENSOR_BYTES
@@ -83,8 +84,12 @@ class BackendSession:
         manifest: Manifest,
         config: BackendConfig,
         example: Sequence[np.ndarray],
+        *,
+        is_exact: bool,
     ) -> None:
+        """`is_exact`: whether the model's file has full precision."""
         self._local = local
+        self._is_exact = is_exact
         self._manifest = manifest
         self._config = config
         self._url = config.find_url(manifest.model)
@@ -218,8 +223,9 @@ class BackendSession:
 
         That input becomes the probe.
         """
-        difference = measure_deviation(outputs, probe.outputs)
-        if difference.relative > TOLERANCE and (probe is self._probe or self._is_stable(probe)):
+        is_wrong = not agree(outputs, probe.outputs, is_exact=self._is_exact)
+        if is_wrong and (probe is self._probe or self._is_stable(probe)):
+            difference = measure_deviation(outputs, probe.outputs)
             self._probe = probe
             self._checks_left = PROBATION_CHECKS
             with suppress(OSError):
@@ -228,7 +234,7 @@ class BackendSession:
                     self._is_marked = True
             raise BackendError(
                 f"its outputs differ by {difference.absolute:.1g}; serve the released model there,"
-                " in float32"
+                " with the precision of its file"
             )
 
     def _is_stable(self, probe: _Probe) -> bool:

@@ -54,16 +54,17 @@ from drlctl.runtime.errors import (
     describe_unknown_name,
 )
 from drlctl.runtime.host.limits import return_free_memory
+from drlctl.runtime.inference.accelerators import is_installed, list_accelerators
 from drlctl.runtime.inference.backend import BackendSession
 from drlctl.runtime.inference.batching import stack, unstack
 from drlctl.runtime.inference.deviation import TOLERANCE, measure_deviation
 from drlctl.runtime.inference.merged_shapes import merge_shapes
 from drlctl.runtime.inference.own_inputs import OwnInputs
-from drlctl.runtime.inference.providers import BACKEND, CPU, BackendConfig, append_cpu
+from drlctl.runtime.inference.precision import has_full_precision
+from drlctl.runtime.inference.providers import BACKEND, CPU, BackendConfig, append_fallbacks
 from drlctl.runtime.inference.sessions import (
     Graph,
     ProviderSession,
-    list_accelerators,
     raise_if_cancelled,
     rank_providers,
 )
@@ -81,7 +82,9 @@ if TYPE_CHECKING:
 
 LARGE_FACTOR = 4
 """A session frees its spare memory after a request with this many times the typical values."""
-NO_MEMORY = re.compile("Available memory of|Failed to allocate|bad_alloc|out of memory")
+NO_MEMORY = re.compile(
+    "Available memory of|Failed to allocate|bad_alloc|out of memory|ALLOC_FAILED"
+)
 """ONNX Runtime reports a failed allocation only in the text of an error."""
 THREADED_FROM_S = 3e-3
 """The reference time below which a variant always has one thread.
@@ -148,7 +151,7 @@ class Engine:
         )
         self.backend: BackendSession | None = None
         self._providers = (
-            dict.fromkeys(self.manifest.variants, append_cpu(providers))
+            dict.fromkeys(self.manifest.variants, append_fallbacks(providers))
             if providers or not list_accelerators()
             else {}
         )
@@ -156,6 +159,10 @@ class Engine:
 
         If none were given, a variant gets its entry when its first segment is loaded.
         """
+        self._missing: dict[str, str] = {}
+        """Provider that has not started -> why."""
+        self._wrong: dict[str, str] = {}
+        """Provider that the ranking of a variant has left out for its results -> the error."""
         self._weights: dict[StoredFile | None, _Weights] = {}
         self._runners: dict[tuple[str, int, int, int | None], _Runner | _Chain] = {}
         """The loaded segments by (variant, start, stop, exit)."""
@@ -224,7 +231,29 @@ class Engine:
     @property
     def fallback(self) -> str:
         """Why a backend or an accelerator is not in use; empty if none has failed."""
-        return max([runner.session.fallback for _, runner in self._list_runners()], default="")
+        reasons = [runner.session.fallback for _, runner in self._list_runners()]
+        if any(reasons):
+            return max(reasons)
+
+        order = self._providers.get(self.best_variant or "", (CPU,))
+        for provider, error in self._missing.copy().items():
+            return f"{order[0]} computes in place of {provider}: {error}"
+        for provider, error in self._wrong.copy().items():
+            return f"{provider} is left out: {error}"
+        return ""
+
+    @property
+    def has_fallen_back(self) -> bool:
+        """Whether a backend or an accelerator has failed for a loaded segment."""
+        return any(runner.session.fallback for _, runner in self._list_runners())
+
+    def list_missing(self) -> set[str]:
+        """The installed providers that have not started. `check` does not try them again."""
+        return set(filter(is_installed, self._missing.copy()))
+
+    def list_retried(self) -> set[str]:
+        """The providers that have failed, and that `check` tries again."""
+        return {provider for _, runner in self._list_runners() for provider in runner.local.retried}
 
     def check(self) -> None:
         """Check the backend, and try failed accelerators again. It may take seconds."""
@@ -332,7 +361,7 @@ class Engine:
         info = self._get_info(variant)
         stop = self.manifest.num_stages
         if variant not in self._providers:
-            self._providers[variant] = self._rank_providers(variant)
+            self._rank_providers(variant, self._read_whole(variant))
 
         # An accelerator always gets the whole network. So does a backend, which can replace only
         # that session.
@@ -374,14 +403,15 @@ class Engine:
         graph = self._read_graph(variant, start, segment)
         if variant not in self._providers:
             try:
-                self._providers[variant] = self._rank_providers(variant)
+                self._rank_providers(variant, self._read_whole(variant))
             except MissingFile:  # the largest segment is not here, so this one is timed
-                self._providers[variant] = rank_providers(graph)
+                self._rank_providers(variant, graph)
 
         session = self._find_merged(variant, segment, graph) or ProviderSession(
             graph, self._providers[variant]
         )
-        if session.missing:  # so that no later session tries a provider that this host lacks
+        if session.missing:  # so that no later session tries a provider that does not start
+            self._missing |= session.missing
             orders = self._providers.items()
             self._providers = {
                 name: tuple(one for one in order if one not in session.missing)
@@ -396,7 +426,11 @@ class Engine:
             and segment == self._find_whole(variant)
         ):
             runner.session = self.backend = BackendSession(
-                session, self.manifest, self._backend_config, graph.example()
+                session,
+                self.manifest,
+                self._backend_config,
+                graph.example(),
+                is_exact=has_full_precision(graph.data),
             )
         return runner
 
@@ -428,9 +462,16 @@ class Engine:
     def _find_whole(self, variant: str) -> SegmentFile:
         return self._get_info(variant).segments[name_segment(*self.manifest.whole_segment)]
 
-    def _rank_providers(self, variant: str) -> tuple[str, ...]:
-        """Rank the providers on the whole network. Raises MissingFile."""
-        return rank_providers(self._read_graph(variant, 0, self._find_whole(variant)))
+    def _read_whole(self, variant: str) -> Graph:
+        """The whole network. Raises MissingFile."""
+        return self._read_graph(variant, 0, self._find_whole(variant))
+
+    def _rank_providers(self, variant: str, graph: Graph) -> None:
+        """Choose a variant's providers by timing one of its graphs."""
+        ranking = rank_providers(graph)
+        self._providers[variant] = ranking.order
+        self._missing |= ranking.missing
+        self._wrong |= ranking.wrong
 
     def _find_kept(self, variant: str, segment: SegmentFile | None) -> Path | None:
         """The file for a segment's optimised graph.
@@ -470,7 +511,6 @@ class Engine:
             weights = {key: values[key] for key in segment.weights}
 
         example = partial(_make_trial_inputs, self.manifest, variant, start)
-        is_exact = "int8" not in variant and "fp16" not in variant
         num_threads = self._choose_threads(variant, segment)
         return Graph(
             f"{name}/{Path(segment.path).stem}",
@@ -479,7 +519,6 @@ class Engine:
             example,
             num_threads,
             optimised,
-            is_exact,
             kept,
         )
 
@@ -542,6 +581,8 @@ class _Runner:
         any_batch: bool,
     ) -> None:
         self.session: ProviderSession | BackendSession = session
+        self.local = session
+        """The session on this host, even if a backend replaces it."""
         self.shared_bytes = session.shared_bytes
         self._manifest = manifest
         self._variant = variant

@@ -56,10 +56,14 @@ class Provider(NamedTuple):
 
     Source: the provider's page in ONNX Runtime's documentation.
     """
+    partner: str = ""
+    """The provider for the same device that computes what this one cannot; empty: none."""
 
 
 PROVIDERS = {
-    "tensorrt": Provider("TensorrtExecutionProvider", "onnxruntime-gpu", "device_id", devices=()),
+    "tensorrt": Provider(
+        "TensorrtExecutionProvider", "onnxruntime-gpu", "device_id", devices=(), partner="cuda"
+    ),
     "cuda": Provider(
         "CUDAExecutionProvider", "onnxruntime-gpu", "device_id", exact_options=(("use_tf32", "0"),)
     ),
@@ -84,8 +88,15 @@ def split_name(name: str) -> tuple[str, str]:
     return provider, device
 
 
-def append_cpu(names: Sequence[str]) -> tuple[str, ...]:
-    """The names with the CPU as the last.
+def find_partner(name: str) -> str:
+    """A provider's partner on the same device, if any: `tensorrt:1` -> `cuda:1`."""
+    provider, _ = split_name(name)
+    partner = PROVIDERS[provider].partner
+    return partner and partner + name.removeprefix(provider)
+
+
+def append_fallbacks(names: Sequence[str]) -> tuple[str, ...]:
+    """The names, then their partners, and the CPU as the last.
 
     Raises InvalidConfig for unknown or repeated names, and for names after the CPU.
     """
@@ -103,4 +114,6 @@ def append_cpu(names: Sequence[str]) -> tuple[str, ...]:
             f"{CPU} must be the last execution provider, because the next one is used only if it"
             f" fails; got {', '.join(names)}"
         )
-    return (*names, *(() if CPU in names else (CPU,)))
+    accelerators = [name for name in names if name != CPU]
+    partners = filter(None, map(find_partner, accelerators))
+    return tuple(dict.fromkeys((*accelerators, *partners, CPU)))

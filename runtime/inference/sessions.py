@@ -7,19 +7,19 @@ output.
 
 An `Engine` (engine.py) describes each segment as a `Graph`, and runs it in a `ProviderSession`.
 `open_session` loads a graph on one provider. `rank_providers` times the providers of this host, if
-the configuration names none.
+the configuration names none. accelerators.py starts them.
 """
 
 from __future__ import annotations
 
 import logging
 import os
-import sys
+import shutil
 import threading
 import time
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from concurrent.futures import FIRST_COMPLETED, Future, InvalidStateError, wait
-from contextlib import contextmanager, redirect_stdout, suppress
+from contextlib import suppress
 from contextvars import ContextVar
 from functools import cache
 from pathlib import Path
@@ -30,7 +30,15 @@ import onnxruntime as ort
 
 from drlctl.runtime.errors import SystemFailure
 from drlctl.runtime.host.limits import read_free_memory_bytes
-from drlctl.runtime.inference.deviation import TOLERANCE, measure_deviation
+from drlctl.runtime.inference import tensorrt_cache
+from drlctl.runtime.inference.accelerators import (
+    FATAL,
+    MissingProvider,
+    create_session,
+    shorten_error,
+    try_accelerators,
+)
+from drlctl.runtime.inference.precision import agree, has_full_precision
 from drlctl.runtime.inference.providers import CPU, PROVIDERS, split_name
 from drlctl.runtime.inference.shared_weights import (
     OptimisedGraph,
@@ -48,19 +56,11 @@ MIN_GAIN = 0.1
 
 Another provider takes more time and memory to load.
 """
-ROUNDED_SHARE, ROUNDED_TOLERANCE = 0.05, 0.5
-"""Providers round integers and float16 differently.
-
-The results of such a graph may differ from the CPU's by this share of the largest
-one, and by this relative difference.
-"""
 MEMORY_SHARE = 0.75
 """Share of the free memory that the tensors of all graphs may use.
 
 A request that needs more fails, and the process goes on.
 """
-WARNING, FATAL = 2, 4
-"""Severities of ONNX Runtime's log messages."""
 
 Feed = dict[str, np.ndarray]
 
@@ -83,14 +83,19 @@ class Graph(NamedTuple):
 
     With it, sessions on the CPU share the weights of convolutions (shared_weights.py).
     """
-    is_exact: bool = True
-    """False for a variant with fewer bits than the owner's model."""
     kept: Path | None = None
     """The file in which to keep the optimised graph."""
 
 
-class MissingProvider(SystemFailure):
-    """An execution provider that no graph can use on this host."""
+class Ranking(NamedTuple):
+    """The execution providers of this host for a graph."""
+
+    order: tuple[str, ...]
+    """The best comes first, and the CPU last."""
+    missing: dict[str, str]
+    """Provider that cannot start -> why."""
+    wrong: dict[str, str]
+    """Provider whose results differ from the CPU's -> the error."""
 
 
 class WrongProvider(SystemFailure):
@@ -154,11 +159,11 @@ class ProviderSession:
         self._graph = graph
         self._providers = tuple(providers)
         self._changing = threading.Lock()
-        self.missing: set[str] = set()
-        """Providers that this host does not have."""
+        self.missing: dict[str, str] = {}
+        """Provider that has not started -> why."""
         self._failures: dict[str, str] = {}
         """Provider that has failed -> its error."""
-        self._retried: list[str] = []
+        self.retried: list[str] = []
         """The failed providers that may recover, in the order of `_providers`."""
         for provider in providers:
             try:
@@ -171,8 +176,9 @@ class ProviderSession:
                     "%s: cannot use the execution provider %s: %s", graph.name, provider, exc
                 )
                 if isinstance(exc, MissingProvider):
-                    self.missing.add(provider)
-                self._add_failure(provider, exc)
+                    self.missing[provider] = str(exc)
+                else:
+                    self._add_failure(provider, exc)
         self.input_names = [value.name for value in self.session.get_inputs()]
 
     @property
@@ -189,11 +195,11 @@ class ProviderSession:
 
     def check(self) -> None:
         """Return to a provider that has failed, if it loads and computes as the CPU does."""
-        for index, provider in enumerate(self._retried.copy()):
+        for index, provider in enumerate(self.retried.copy()):
             try:
                 session = open_session(self._graph, provider)
             except WrongProvider as exc:
-                self._retried.remove(provider)
+                self.retried.remove(provider)
                 self._add_failure(provider, exc)
                 return
             # The errors of ONNX Runtime have no common base.
@@ -206,7 +212,7 @@ class ProviderSession:
                 # too.
                 for recovered in self._providers[self._providers.index(provider) :]:
                     self._failures.pop(recovered, None)
-                del self._retried[index:]
+                del self.retried[index:]
                 self._use(provider, session)
 
             log.warning("%s: the execution provider %s works again", self._graph.name, provider)
@@ -214,9 +220,9 @@ class ProviderSession:
 
     def _add_failure(self, provider: str, error: Exception) -> None:
         if not isinstance(error, UnusedProvider):
-            self._failures[provider] = str(error)
-        if not isinstance(error, MissingProvider | WrongProvider | UnusedProvider):
-            self._retried.append(provider)
+            self._failures[provider] = shorten_error(error)
+        if not isinstance(error, WrongProvider | UnusedProvider):
+            self.retried.append(provider)
 
     def run(self, feed: Feed, *, frees_memory: bool = False) -> list[np.ndarray]:
         """Compute all outputs, with the next provider if this one fails.
@@ -244,7 +250,7 @@ class ProviderSession:
         self._opened = {provider: session}
         """The session in use, and those that `_run_on_next` has opened on later providers."""
         self._outputs = [value.name for value in session.get_outputs()]
-        if provider == self._providers[-1] and not self._retried:
+        if provider == self._providers[-1] and not self.retried:
             # No other session will be opened.
             self._graph = self._graph._replace(data=b"", weights={}, optimised=None)
 
@@ -296,40 +302,42 @@ def open_session(graph: Graph, provider: str) -> ort.InferenceSession:
     Operators that the provider does not support run on the CPU. Raises MissingProvider,
     UnusedProvider, WrongProvider, and the errors of ONNX Runtime.
     """
-    name, device = split_name(provider)
-    kind = PROVIDERS[name]
-    if kind.full_name not in ort.get_available_providers():
-        raise MissingProvider(
-            f"this installation of ONNX Runtime does not have it; install {kind.package}, and"
-            " uninstall other onnxruntime packages"
-        )
-    if name == CPU:
+    if provider == CPU:
         return _open_on_cpu(graph)
+    if provider == "openvino:CPU":
+        return _open_and_compare(graph, provider, {"num_of_threads": str(graph.num_threads)})
+    if split_name(provider)[0] == "tensorrt":
+        return _open_on_tensorrt(graph, provider)
+    return _open_and_compare(graph, provider, {})
 
+
+def _open_on_tensorrt(graph: Graph, provider: str) -> ort.InferenceSession:
+    folder = tensorrt_cache.prepare_folder(provider, graph.data, graph.weights)
+    settings = tensorrt_cache.make_settings(folder)
+    try:
+        return _open_and_compare(graph, provider, settings)
+    except Exception as exc:  # the errors of ONNX Runtime have no common base
+        if tensorrt_cache.UNREADABLE not in str(exc):
+            raise
+
+    log.warning("%s: TensorRT compiles it again, because it cannot read its engine", graph.name)
+    shutil.rmtree(folder)  # the provider makes it again
+    return _open_and_compare(graph, provider, settings)
+
+
+def _open_and_compare(
+    graph: Graph, provider: str, settings: Mapping[str, str]
+) -> ort.InferenceSession:
     options = _make_options(graph)
     options.add_session_config_entry("session.record_ep_graph_assignment_info", "1")
-    chosen = {kind.device_option: device} if device else {}
-    if provider == "openvino:CPU":
-        chosen["num_of_threads"] = str(graph.num_threads)
-    if graph.is_exact:
-        chosen |= kind.exact_options
-    if name in ("cuda", "tensorrt"):
-        _load_cuda()
-
-    # Computes what TensorRT does not support.
-    others = [(PROVIDERS["cuda"].full_name, chosen)] if name == "tensorrt" else []
-    session = ort.InferenceSession(
-        graph.data, options, providers=[(kind.full_name, chosen), *others], enable_fallback=0
-    )
-    if kind.full_name not in session.get_providers():
-        raise MissingProvider("its device, driver or a library is missing")
-    if not _computes(session, kind.full_name):
+    session = create_session(graph.data, options, provider, settings)
+    if not _computes(session, PROVIDERS[split_name(provider)[0]].full_name):
         raise UnusedProvider("it supports no operator of this graph")
 
     feed = _make_trial_feed(session, graph)
     expected = _open_on_cpu(graph._replace(optimised=None)).run(None, feed)
-    if not _is_close(session.run(None, feed), expected, is_exact=graph.is_exact):
-        raise WrongProvider("its results differ from those of the CPU")
+    if not agree(session.run(None, feed), expected, is_exact=has_full_precision(graph.data)):
+        raise WrongProvider(f"its results differ from those of the CPU for {graph.name}")
     return session
 
 
@@ -400,49 +408,47 @@ def _make_options(graph: Graph) -> ort.SessionOptions:
     return options
 
 
-def list_accelerators() -> list[tuple[str, str]]:
-    """The names and devices of the installed execution providers, other than the CPU."""
-    available = ort.get_available_providers()
-    return [
-        (name, device)
-        for name, kind in PROVIDERS.items()
-        if kind.full_name in available
-        for device in kind.devices
-    ]
+def rank_providers(graph: Graph) -> Ranking:
+    """Order the execution providers of this host that compute a graph faster than the CPU.
 
-
-def rank_providers(graph: Graph) -> tuple[str, ...]:
-    """The execution providers of this host that compute a graph faster than the CPU.
-
-    The fastest comes first, and the CPU itself last. A provider whose results differ from the CPU's
-    is left out.
+    A provider that starts, but fails with this graph, follows the measured ones. A ProviderSession
+    then reports it and tries it again, because its memory may be full only for now.
     """
-    if not (found := list_accelerators()):
-        return (CPU,)
-    reference = open_session(graph, CPU)
-    feed = _make_trial_feed(reference, graph)
-    times_s = {CPU: _time_fastest_run_s(reference, feed)}
-    for name, device in found:
-        provider = f"{name}:{device}" if device else name
+    errors = try_accelerators()
+    missing = {provider: error for provider, error in errors.items() if error}
+    wrong: dict[str, str] = {}
+    failed: list[str] = []
+    times_s: dict[str, float] = {}
+    for provider in [provider for provider in errors if provider not in missing]:
         try:
-            with _silence_errors():
-                session = open_session(graph, provider)
-            times_s[provider] = _time_fastest_run_s(session, feed)
-        except Exception as exc:  # noqa: BLE001  # the errors of ONNX Runtime have no common base
-            level = logging.WARNING if isinstance(exc, WrongProvider) else logging.INFO
-            log.log(
-                level, "%s: cannot use the execution provider %s: %s", graph.name, provider, exc
-            )
+            times_s[provider] = _time_provider_s(graph, provider)
+        except UnusedProvider as exc:
+            log.info("%s: does not use the execution provider %s: %s", graph.name, provider, exc)
+        except WrongProvider as exc:
+            wrong[provider] = str(exc)
+        except Exception:  # noqa: BLE001  # the errors of ONNX Runtime have no common base
+            failed.append(provider)
 
-    log.info(
-        "%s takes %s",
-        graph.name,
-        ", ".join(f"{run_s * 1e3:.2f} ms on {provider}" for provider, run_s in times_s.items()),
-    )
-    faster = [
-        provider for provider, run_s in times_s.items() if run_s < (1 - MIN_GAIN) * times_s[CPU]
-    ]
-    return (*sorted(faster, key=times_s.__getitem__), CPU)
+    for provider, error in (missing | wrong).items():
+        log.warning("%s: cannot use the execution provider %s: %s", graph.name, provider, error)
+    return Ranking((*_list_faster(graph, times_s), *failed, CPU), missing, wrong)
+
+
+def _list_faster(graph: Graph, times_s: Mapping[str, float]) -> list[str]:
+    """Those of the timed providers that are worth using in place of the CPU, the fastest first."""
+    if not times_s:
+        return []
+    cpu_s = _time_provider_s(graph, CPU)
+    others = ", ".join(f"{run_s * 1e3:.2f} ms on {provider}" for provider, run_s in times_s.items())
+    log.info("%s takes %.2f ms on %s, %s", graph.name, cpu_s * 1e3, CPU, others)
+
+    faster = [provider for provider, run_s in times_s.items() if run_s < (1 - MIN_GAIN) * cpu_s]
+    return sorted(faster, key=times_s.__getitem__)
+
+
+def _time_provider_s(graph: Graph, provider: str) -> float:
+    session = open_session(graph, provider)
+    return _time_fastest_run_s(session, _make_trial_feed(session, graph))
 
 
 def _make_trial_feed(session: ort.InferenceSession, graph: Graph) -> Feed:
@@ -471,20 +477,6 @@ def _time_fastest_run_s(session: ort.InferenceSession, feed: Feed) -> float:
     return min(times_s)
 
 
-def _is_close(
-    outputs: Sequence[np.ndarray], expected: Sequence[np.ndarray], *, is_exact: bool
-) -> bool:
-    if is_exact:
-        return measure_deviation(outputs, expected).relative <= TOLERANCE
-    for output, wanted in zip(outputs, expected, strict=True):
-        difference = measure_deviation([output], [wanted])
-        if difference.absolute > ROUNDED_SHARE * np.abs(wanted.astype(np.float64)).max(initial=0):
-            return False
-        if wanted.dtype.kind == "f" and difference.relative > ROUNDED_TOLERANCE:
-            return False
-    return True
-
-
 @cache
 def _limit_shared_memory() -> None:
     """Create the allocator that sessions share."""
@@ -502,20 +494,3 @@ def _make_free_options() -> ort.RunOptions:
     options = ort.RunOptions()
     options.add_run_config_entry("memory.enable_memory_arena_shrinkage", "cpu:0")
     return options
-
-
-@cache
-def _load_cuda() -> None:
-    """Load the CUDA libraries from Python packages, which ONNX Runtime does not find by itself."""
-    with redirect_stdout(sys.stderr):  # standard output has a node's line of JSON
-        ort.preload_dlls()
-
-
-@contextmanager
-def _silence_errors() -> Iterator[None]:
-    """Suppress the errors that ONNX Runtime prints for each device that a host does not have."""
-    ort.set_default_logger_severity(FATAL)
-    try:
-        yield
-    finally:
-        ort.set_default_logger_severity(WARNING)

@@ -19,24 +19,34 @@ from collections.abc import Mapping
 from contextlib import suppress
 from hashlib import sha256
 from pathlib import Path
-from typing import Any, NamedTuple
+from typing import NamedTuple
 from weakref import WeakValueDictionary
 
 import numpy as np
 import onnxruntime as ort
-from google.protobuf.empty_pb2 import Empty
 from google.protobuf.message import DecodeError
-from google.protobuf.unknown_fields import UnknownFieldSet
 
 from drlctl.runtime.host.limits import read_instruction_set
+from drlctl.runtime.inference.onnx_fields import (
+    GRAPH_NODE,
+    GRAPH_WEIGHT,
+    KEY,
+    MODEL_GRAPH,
+    NODE_INPUT,
+    NODE_TYPE,
+    TENSOR_NAME,
+    TENSOR_PLACE,
+    TENSOR_SHAPE,
+    TENSOR_TYPE,
+    VALUE,
+    read_field,
+)
 
 MIN_BYTES = 1 << 16
 """With fewer weights of convolutions in a graph, a copy costs less than the longer loading."""
 CACHE_LINE_BYTES = 64
 WEIGHTS_NAME = "weights"
 CONVOLUTIONS = (b"Conv", b"FusedConv")
-MODEL_GRAPH, GRAPH_NODE, GRAPH_WEIGHT, NODE_INPUT, NODE_TYPE = 7, 1, 5, 1, 4
-TENSOR_SHAPE, TENSOR_TYPE, TENSOR_NAME, TENSOR_PLACE, KEY, VALUE = 1, 2, 8, 13, 1, 2
 DTYPES = {
     1: "float32",
     2: "uint8",
@@ -47,7 +57,7 @@ DTYPES = {
     10: "float16",
     11: "float64",
 }
-"""ONNX's numbers of protobuf fields and of types.
+"""ONNX's numbers of types.
 
 Source: onnx.proto. The package onnx has them, but would add 40 MB to a device.
 """
@@ -150,18 +160,18 @@ def read_kept(kept: Path) -> OptimisedGraph | None:
 
 
 def _share(optimised: bytes, content: memoryview) -> OptimisedGraph:
-    (graph,) = _read_field(optimised, MODEL_GRAPH)
+    (graph,) = read_field(optimised, MODEL_GRAPH)
     convolutions = [
         node
-        for node in _read_field(graph, GRAPH_NODE)
-        if _read_field(node, NODE_TYPE)[0] in CONVOLUTIONS
+        for node in read_field(graph, GRAPH_NODE)
+        if read_field(node, NODE_TYPE)[0] in CONVOLUTIONS
     ]
-    kernels = {_read_field(node, NODE_INPUT)[1].decode() for node in convolutions}
+    kernels = {read_field(node, NODE_INPUT)[1].decode() for node in convolutions}
     external = [
-        tensor for tensor in _read_field(graph, GRAPH_WEIGHT) if _read_field(tensor, TENSOR_PLACE)
+        tensor for tensor in read_field(graph, GRAPH_WEIGHT) if read_field(tensor, TENSOR_PLACE)
     ]
     weights = {
-        _read_field(tensor, TENSOR_NAME)[0].decode(): _read_tensor(content, tensor)
+        read_field(tensor, TENSOR_NAME)[0].decode(): _read_tensor(content, tensor)
         for tensor in external
     }
     shared = {
@@ -177,23 +187,11 @@ def _share(optimised: bytes, content: memoryview) -> OptimisedGraph:
     return OptimisedGraph(optimised, shared | others, shared)
 
 
-def _read_field(message: bytes, number: int) -> list[Any]:
-    """The values of the field with this number in a protobuf message.
-
-    Parsed as `Empty`, all its fields are unknown, and so stay raw.
-    """
-    return [
-        field.data
-        for field in UnknownFieldSet(Empty.FromString(message))
-        if field.field_number == number
-    ]
-
-
 def _read_tensor(weights: memoryview, tensor: bytes) -> np.ndarray:
     """The values of a tensor with external data."""
     place = {
-        _read_field(entry, KEY)[0].decode(): _read_field(entry, VALUE)[0].decode()
-        for entry in _read_field(tensor, TENSOR_PLACE)
+        read_field(entry, KEY)[0].decode(): read_field(entry, VALUE)[0].decode()
+        for entry in read_field(tensor, TENSOR_PLACE)
     }
     if place["location"] != WEIGHTS_NAME:
         raise ValueError(
@@ -202,8 +200,8 @@ def _read_tensor(weights: memoryview, tensor: bytes) -> np.ndarray:
 
     content = _allocate_aligned(int(place["length"]))
     content[:] = np.frombuffer(weights, np.uint8, len(content), int(place.get("offset", 0)))
-    return content.view(DTYPES[_read_field(tensor, TENSOR_TYPE)[0]]).reshape(
-        _read_field(tensor, TENSOR_SHAPE)
+    return content.view(DTYPES[read_field(tensor, TENSOR_TYPE)[0]]).reshape(
+        read_field(tensor, TENSOR_SHAPE)
     )
 
 

@@ -63,6 +63,12 @@ class Trial(Struct, tag=True):
     """Whether the model is known to take that input. If not, it only has to load, and not crash."""
 
 
+class TryProviders(Struct, tag=True):
+    """Start these execution providers. The reply has an error unless at least one starts."""
+
+    providers: tuple[str, ...]
+
+
 class MeasurePower(Struct, tag=True):
     """Measure the device's power while it computes this model."""
 
@@ -120,6 +126,10 @@ class WorkerStatus(Struct):
     memory_bytes: int = 0
     lacks_files: bool = False
     """Whether a job has found a file missing or damaged since the last status."""
+    stuck: tuple[str, ...] = ()
+    """The execution providers that the engines want, and that only a new process can start."""
+    has_lost_device: bool = False
+    """Whether one of them has computed in this process, which may still occupy its device."""
 
 
 class CallReply(Struct):
@@ -131,7 +141,7 @@ class CallReply(Struct):
     exit_code: int = 0
 
 
-Call = LoadModel | Trial | DropModel | MeasurePower | StartSlots
+Call = LoadModel | Trial | TryProviders | DropModel | MeasurePower | StartSlots
 Job = Run | RunBatch | Inspect
 Done = Computed | ComputedBatch | Inspected
 

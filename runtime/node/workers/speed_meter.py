@@ -210,7 +210,7 @@ class SpeedMeter:
             name: self._versions.get(name) or _Version(engine) for name, engine in engines.items()
         }
         for name, engine in engines.items():
-            if (setup := (bool(engine.fallback), engine.variants)) != self._versions[name].setup:
+            if (setup := (engine.has_fallen_back, engine.variants)) != self._versions[name].setup:
                 self._versions[name] = _Version(engine, self._versions[name].estimate, setup=setup)
             self._versions[name].engine = engine  # a version may have been dropped and loaded again
 

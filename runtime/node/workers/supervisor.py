@@ -11,6 +11,8 @@ It replaces that process when it dies or hangs, and finds who is to blame.
         with such a job alone            have more memory
     its successor fails the self-test    the machine is sick, so jobs fail as `internal` until a
                                          process passes
+    it cannot start an accelerator, or   it computes them on the CPU until a successor has loaded
+        has lost one                     the models, and that one repeats those that still run
 
 A new process runs the self-test before it gets any job, on the node's own inputs. So no request
 can make it fail. crash_history.py chooses its length.
@@ -46,7 +48,7 @@ from drlctl.runtime.core.events import (
 from drlctl.runtime.errors import InvalidConfig, MalformedMessage, SystemFailure, UnknownModel
 from drlctl.runtime.host.child import describe_exit
 from drlctl.runtime.host.durations import BusyTime
-from drlctl.runtime.host.limits import count_usable_cores
+from drlctl.runtime.host.limits import count_usable_cores, read_free_memory_bytes
 from drlctl.runtime.host.logs import log_state
 from drlctl.runtime.inference.providers import MAX_BACKEND_WORKERS
 from drlctl.runtime.messages import Status
@@ -63,10 +65,12 @@ from drlctl.runtime.node.workers.channel import (
     Poll,
     StartSlots,
     Trial,
+    TryProviders,
     WorkerStatus,
 )
 from drlctl.runtime.node.workers.crash_history import CrashHistory
 from drlctl.runtime.node.workers.fork_server import FORK_SERVER
+from drlctl.runtime.node.workers.renewal_schedule import RenewalSchedule
 
 GRACE_S = 1.0
 """The fixed part of the grace period, in which a cancelled job must stop.
@@ -91,6 +95,8 @@ HUNG_FACTOR = 10
 """A run of the self-test hangs after SILENT_PERIODS plus this multiple of its expected time."""
 RELOAD_S = 30.0
 """Loading a model again hangs after this time plus HUNG_FACTOR times the longest first load."""
+PROVIDER_START_S = 120.0
+"""An accelerator hangs if it takes longer to start. CUDA may have to compile its kernels first."""
 UNMEASURED_SLOWDOWN = 100.0
 """The slowdown that the self-test assumes for a model whose speed is unknown."""
 INSPECTOR = -1
@@ -128,7 +134,8 @@ class _Child:
         return Channel(ours, kind)
 
     def call(self, call: Call, limit_s: float = CALL_S) -> CallReply:
-        activity = "in its self-test" if isinstance(call, Trial) else "while it loaded a model"
+        activities = {Trial: "in its self-test", TryProviders: "while it started an accelerator"}
+        activity = activities.get(type(call), "while it loaded a model")
         self._calls.socket.settimeout(limit_s)
         try:
             self._calls.send(call)
@@ -184,6 +191,9 @@ class WorkerSupervisor:
         self._child = _Child(config)
         self._serving: _Child | None = None
         """The process that takes jobs; None while it is being replaced."""
+        self._successor: _Child | None = None
+        """The latest process that was started to bring back an accelerator."""
+        self._renewals = RenewalSchedule()
         self._start: StartSlots | None = None
         self._calling = threading.Lock()
         self._closed = threading.Event()
@@ -202,7 +212,8 @@ class WorkerSupervisor:
     def close(self) -> None:
         """Kill the process, whatever it does. Safe to call twice."""
         self._closed.set()
-        self._child.end()
+        for child in filter(None, (self._child, self._serving, self._successor)):
+            child.end()
 
     # ------------------------------------------------------------ models
 
@@ -290,9 +301,9 @@ class WorkerSupervisor:
                 self._call_in_loop(self._set_fault, f"cannot compute: {exc}; {advice}")
                 self._closed.wait(PAUSE_S)
 
-    def _call_in_loop(self, function: Callable[..., None], argument: object) -> None:
+    def _call_in_loop(self, function: Callable[..., None], *arguments: object) -> None:
         with suppress(RuntimeError):  # the event loop may have closed
-            self._loop.call_soon_threadsafe(function, argument)
+            self._loop.call_soon_threadsafe(function, *arguments)
 
     def _run_self_test(self, child: _Child) -> None:
         """Raises ChildProcessError if the process crashes or hangs, or if no model works."""
@@ -336,6 +347,70 @@ class WorkerSupervisor:
         if has_changed:
             self._deliver(Tick(at_s=time.perf_counter(), is_sick=bool(fault)))
 
+    # ------------------------------------------------------------ accelerators
+
+    def _renew(self, old: _Child, status: WorkerStatus) -> None:
+        """Try a process's stuck providers in a new one, which may replace it. It runs in a thread.
+
+        A process that has lost its device is replaced in any case. It may hold memory or exclusive
+        access, without which the provider cannot start in another.
+        """
+        must_replace = False
+        try:
+            self._successor = new = _Child(self._config)
+            error = new.call(TryProviders(status.stuck), PROVIDER_START_S).error
+            must_replace = not error or status.has_lost_device
+            if not must_replace:
+                new.end()
+            elif read_free_memory_bytes() < status.memory_bytes:  # the models do not fit twice
+                new.end()
+                self._call_in_loop(self._hand_over, old, None)
+            else:
+                self._prepare_successor(old, new)
+        except OSError as exc:
+            log_state("no new worker process takes over", {"reason": str(exc)}, "warning")
+        finally:
+            self._renewals.end(time.perf_counter(), has_reloaded=must_replace)
+
+    def _prepare_successor(self, old: _Child, new: _Child) -> None:
+        """Load and measure all models while the old process serves. Raises ChildProcessError."""
+        with self._calling:
+            if old.exit_code is not None or self._closed.is_set():
+                new.end()
+                return
+
+            assert self._start is not None
+            calls: list[Call] = [
+                replace(load, is_recovery=False, is_hurried=False) for load in self.models.values()
+            ]
+            calls.append(replace(self._start, is_hurried=False))
+            for call in calls:
+                if error := new.call(call).error:
+                    new.end()
+                    raise ChildProcessError(error)
+            self._child = new
+            self._call_in_loop(self._hand_over, old, new)
+
+    def _hand_over(self, old: _Child, new: _Child | None) -> None:
+        """End a process without blaming its jobs, and repeat them in `new`, or in a later one."""
+        if self._serving is not old or self._closed.is_set():  # `_recover` provides the next
+            return
+        self._stop_reading(old)
+        old.end()
+        self._serving = None
+        log_state(
+            "a new worker process takes over",
+            {"reason": f"{', '.join(self.status.stuck)} cannot start in the old one"},
+            "warning",
+        )
+
+        self._waiting[:0] = self._running.values()
+        self._running.clear()
+        if new is None:
+            self._start_recovery()
+        else:
+            self._serve(new)
+
     # ------------------------------------------------------------ jobs
 
     def attach(self, loop: asyncio.AbstractEventLoop, deliver: Callable[[Event], None]) -> None:
@@ -354,6 +429,10 @@ class WorkerSupervisor:
         for slot, channel in (*child.slots.items(), (None, child.control)):
             self._loop.add_reader(channel.socket, self._read, channel, slot)
         self._set_fault("")
+
+    def _stop_reading(self, child: _Child) -> None:
+        for channel in (child.control, *child.slots.values()):
+            self._loop.remove_reader(channel.socket)
 
     def submit(self, job: Job) -> None:
         """Run a job. It gets exactly one result."""
@@ -469,18 +548,7 @@ class WorkerSupervisor:
             return
 
         if slot is None:
-            self._silent_at_s = math.inf
-            self.lacks_files |= message.lacks_files
-            # A new process has not measured the speeds yet.
-            versions = {call.manifest.version for call in list(self.models.values())}
-            message.speeds = {
-                version: speed
-                for version, speed in (self.status.speeds | message.speeds).items()
-                if version in versions
-            }
-            if message != self.status:
-                self.status = message
-                self._deliver(Tick(at_s=time.perf_counter(), speeds=message.speeds))
+            self._take_status(message)
             return
 
         task = self._running.pop(slot)
@@ -489,6 +557,26 @@ class WorkerSupervisor:
         if task.has_crashed or self._model_errors:
             self._record_result(task, message)
         self._report(replace(message, payload=job.payload) if isinstance(job, Inspect) else message)
+
+    def _take_status(self, status: WorkerStatus) -> None:
+        self._silent_at_s = math.inf
+        self.lacks_files |= status.lacks_files
+        # A new process has not measured the speeds yet.
+        versions = {call.manifest.version for call in list(self.models.values())}
+        status.speeds = {
+            version: speed
+            for version, speed in (self.status.speeds | status.speeds).items()
+            if version in versions
+        }
+        if status != self.status:
+            self.status = status
+            self._deliver(Tick(at_s=time.perf_counter(), speeds=status.speeds))
+
+        if status.stuck and self._renewals.begin(time.perf_counter()):
+            arguments = (self._serving, status)
+            threading.Thread(
+                target=self._renew, args=arguments, name="renewal", daemon=True
+            ).start()
 
     def _record_result(self, task: _Task, done: Done) -> None:
         """A job that works acquits its input and its model."""
@@ -514,9 +602,7 @@ class WorkerSupervisor:
         `hung` has the jobs for which the process counts as hung, if any.
         """
         assert self._serving is not None
-        for channel in (self._serving.control, *self._serving.slots.values()):
-            self._loop.remove_reader(channel.socket)
-
+        self._stop_reading(self._serving)
         if self._closed.is_set():  # a frontend's event loop outlives the node
             return
         exit_code = self._serving.end()
@@ -543,6 +629,9 @@ class WorkerSupervisor:
                 self._isolated += task.request_ids
 
         self._running.clear()
+        self._start_recovery()
+
+    def _start_recovery(self) -> None:
         self._dispatch()
         threading.Thread(target=self._recover, name="recovery", daemon=True).start()
 

@@ -35,7 +35,8 @@ from drlctl.runtime.host.limits import (
     read_peak_memory_bytes,
     return_free_memory,
 )
-from drlctl.runtime.inference.engine import Engine, make_random_inputs
+from drlctl.runtime.inference.accelerators import find_start_error, silence_errors
+from drlctl.runtime.inference.engine import NO_MEMORY, Engine, make_random_inputs
 from drlctl.runtime.inference.sessions import Cancellation, RunCancelled
 from drlctl.runtime.media.images import load_formats
 from drlctl.runtime.messages import Status
@@ -52,6 +53,7 @@ from drlctl.runtime.node.workers.channel import (
     Poll,
     StartSlots,
     Trial,
+    TryProviders,
     WorkerStatus,
 )
 from drlctl.runtime.node.workers.compute_worker import ComputeWorker, classify_error
@@ -141,6 +143,10 @@ class _Worker:
         self._broken: set[str] = set()
         """The keys of the models whose last Trial has failed."""
         self._lacks_files = False
+        self._used: set[str] = set()
+        """The execution providers that have computed in this process."""
+        self._stuck: set[str] = set()
+        """Those that the engines want, and that only a new process can start."""
 
     def answer(self, call: Call) -> CallReply:
         match call:
@@ -150,6 +156,10 @@ class _Worker:
             case Trial():
                 self._try(call)
                 return CallReply()
+            case TryProviders():
+                with silence_errors():  # the node's log has them already
+                    errors = list(map(find_start_error, call.providers))
+                return CallReply(error=errors[0] if all(errors) else "")
             case DropModel():
                 self._engines.pop(call.key, None)
                 self._has_dropped = True
@@ -303,9 +313,14 @@ class _Worker:
                 self._testable.add(key)
             is_testable = key in self._testable
             engines[key] = EngineStatus(engine.list_providers(), engine.fallback, is_testable)
+            self._used.update(*engines[key].providers.values())
 
         memory_bytes = max(0, read_peak_memory_bytes() - self._inherited_bytes)
-        status = WorkerStatus(engines, speeds, memory_bytes, self._lacks_files)
+        stuck = tuple(sorted(self._stuck))
+        has_lost_device = not self._used.isdisjoint(stuck)
+        status = WorkerStatus(
+            engines, speeds, memory_bytes, self._lacks_files, stuck, has_lost_device
+        )
         if status.lacks_files:
             self._lacks_files = False
         return status
@@ -318,7 +333,22 @@ class _Worker:
             for engine in list(self._engines.values()):
                 engine.check()
                 del engine  # it may be dropped before the next check
+            self._stuck = self._find_stuck()
             took_s = time.thread_time() - began_at_s
+
+    def _find_stuck(self) -> set[str]:
+        """The providers that have never started, or that now fail even with a tiny graph.
+
+        After errors such as an illegal address, all of CUDA's later calls fail in that process.
+        Source: cudaError in the CUDA Runtime API.
+        """
+        engines = list(self._engines.values())
+        stuck = {provider for engine in engines for provider in engine.list_missing()}
+        for provider in {provider for engine in engines for provider in engine.list_retried()}:
+            error = find_start_error(provider)
+            if error and not NO_MEMORY.search(error):  # a new process would have no more memory
+                stuck.add(provider)
+        return stuck
 
 
 def _prepare_trial(engine: Engine, variant: str) -> Callable[[], object]:

@@ -239,6 +239,24 @@ def test_the_server_gets_the_rows_of_a_batch_one_by_one(engine: Engine) -> None:
     np.testing.assert_array_equal(rows, [[MARK * (X - 10)]] * 2)
 
 
+@pytest.mark.parametrize("is_quantised", [False, True])
+def test_a_server_may_round_a_quantised_file_differently(
+    server: Server, tmp_path: Path, *, is_quantised: bool
+) -> None:
+    rounding = "q = QuantizeLinear(x, one) r = DequantizeLinear(q, one)"
+    body = f"{rounding if is_quantised else 'r = Abs(x)'} less = Sub(r, ten) y = Relu(less)"
+    text = f"(float[N,3] x) => (float[N,3] y) {{ {body} }}"
+    file = write(tmp_path, text, ten=np.float32(10), one=np.float32(1))
+    model = build_spec(add_spec(str(file), ModelOptions(variants=("fp32",))), tmp_path)
+
+    server.reply = lambda y: encode(np.float32(1.02) * y)
+    url = f"http://127.0.0.1:{server.server_port}"
+    engine = Engine(model, backend=BackendConfig(urls={"": url}))
+    run(engine, X)
+    engine.check()
+    assert engine.uses_backend == is_quantised, engine.fallback
+
+
 def test_a_server_that_is_wrong_for_one_input_stays_out_until_it_gets_that_right(
     engine: Engine, server: Server
 ) -> None:

@@ -13,7 +13,7 @@ from drlctl.envs.scenario import load_scenario
 from drlctl.runtime.core.topology import TierConfig
 from drlctl.runtime.errors import InvalidConfig
 from drlctl.runtime.inference.engine import Engine
-from drlctl.runtime.inference.providers import PROVIDERS, append_cpu
+from drlctl.runtime.inference.providers import PROVIDERS, append_fallbacks
 
 IMAGE = np.zeros((1, 1, 64, 64), dtype=np.uint8)
 ABSENT = [
@@ -25,8 +25,23 @@ ABSENT = [
 
 def test_the_cpu_is_the_last() -> None:
     """The CPU is added to an order without it."""
-    assert append_cpu(("cuda:1", "openvino:GPU")) == ("cuda:1", "openvino:GPU", "cpu")
-    assert append_cpu(("cpu",)) == ("cpu",)
+    assert append_fallbacks(("cuda:1", "openvino:GPU")) == ("cuda:1", "openvino:GPU", "cpu")
+    assert append_fallbacks(("cpu",)) == ("cpu",)
+
+
+@pytest.mark.parametrize(
+    ("names", "expected"),
+    [
+        (("tensorrt",), ("tensorrt", "cuda", "cpu")),
+        (("tensorrt:1", "cpu"), ("tensorrt:1", "cuda:1", "cpu")),
+        (("tensorrt", "openvino"), ("tensorrt", "openvino", "cuda", "cpu")),
+        (("cuda", "tensorrt"), ("cuda", "tensorrt", "cpu")),
+    ],
+)
+def test_cuda_comes_between_tensorrt_and_the_cpu(
+    names: tuple[str, ...], expected: tuple[str, ...]
+) -> None:
+    assert append_fallbacks(names) == expected
 
 
 @pytest.mark.parametrize(

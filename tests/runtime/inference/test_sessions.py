@@ -10,7 +10,7 @@ import onnxruntime as ort
 import pytest
 from onnx import TensorProto, helper, parser
 
-from drlctl.runtime.inference import sessions
+from drlctl.runtime.inference import accelerators, sessions
 from drlctl.runtime.inference.providers import PROVIDERS
 from drlctl.runtime.inference.sessions import Graph, ProviderSession, open_session, rank_providers
 from drlctl.runtime.messages import TensorSpec
@@ -82,7 +82,7 @@ def test_a_provider_that_computes_wrongly_is_not_used(
 
     monkeypatch.setattr(ort, "InferenceSession", open_stand_in)
     monkeypatch.setattr(ort, "get_available_providers", lambda: [cuda, "CPUExecutionProvider"])
-    monkeypatch.setattr(sessions, "_load_cuda", lambda: None)
+    monkeypatch.setattr(accelerators, "_load_cuda", lambda: "")
     monkeypatch.setattr(sessions, "_computes", lambda *_: True)
     monkeypatch.setattr(
         sessions,
@@ -91,11 +91,13 @@ def test_a_provider_that_computes_wrongly_is_not_used(
     )
     boxes = np.full((1, 5, 64), 600, np.float32)
     boxes[0, 4] = np.where(np.arange(64) < 2, 0.9, 0.01)
+    body = "y = Abs(x)" if is_exact else "half = Cast<to=10>(x) y = Cast<to=1>(half)"
     model = parser.parse_model(
-        '<ir_version: 8, opset_import: ["": 17]> net (float[1,5,64] x) => (float[1,5,64] y) { y ='
-        " Abs(x) }"
+        '<ir_version: 8, opset_import: ["": 17]> net (float[1,5,64] x) => (float[1,5,64] y)'
+        f" {{ {body} }}"
     )
-    graph = Graph("net", model.SerializeToString(), {}, lambda: [boxes], is_exact=is_exact)
+    graph = Graph("net", model.SerializeToString(), {}, lambda: [boxes])
     expected = "cuda" if fault == "rounding" else "cpu"
-    assert ProviderSession(graph, ("cuda", "cpu")).provider == rank_providers(graph)[0] == expected
+    assert ProviderSession(graph, ("cuda", "cpu")).provider == expected
+    assert rank_providers(graph).order[0] == expected
     assert ("cuda: its results differ from those of the CPU" in caplog.text) == (expected == "cpu")
