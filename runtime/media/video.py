@@ -8,24 +8,21 @@ from __future__ import annotations
 
 import itertools
 import queue
-import re
-import shutil
-import tempfile
 import threading
 import time
 from collections.abc import Generator, Iterator
 from contextlib import ExitStack, closing, suppress
 from pathlib import Path
-from typing import IO, TYPE_CHECKING, Any, NamedTuple
-from urllib.parse import urlsplit
-from urllib.request import url2pathname
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 import numpy as np
 
 from drlctl.runtime.errors import InvalidDataset
 from drlctl.runtime.host.extras import needs_extra
 from drlctl.runtime.host.logs import log_state
+from drlctl.runtime.host.passwords import hide_password
 from drlctl.runtime.media.images import MAX_PIXELS
+from drlctl.runtime.media.video_source import describe_failure, is_camera, is_stream, open_source
 
 if TYPE_CHECKING:
     import av
@@ -36,8 +33,6 @@ SUFFIXES = frozenset({
     ".m2ts", ".m4v", ".mjpeg", ".mkv", ".mov", ".mp4", ".mpeg", ".mpg", ".mts", ".ogv", ".ts",
     ".webm", ".wmv",
 })  # fmt: skip
-SILENCE_S = 10.0
-"""Time without data after which a live source counts as lost."""
 FIRST_PAUSE_S, LONGEST_PAUSE_S = 0.25, 5.0
 """The first and the longest pause between attempts to reopen a lost source.
 
@@ -50,16 +45,8 @@ The body is a recording if, within TRIAL_S, it ends or delivers more than RECORD
 TRIAL_BYTES.
 """
 
-_FILE_FORMATS = "asf,avi,dhav,dv,flv,h264,hevc,matroska,mjpeg,mov,mpeg,mpegts,ogg"
-"""FFmpeg's names of the allowed file formats.
-
-Playlists are left out, because they can name any other file.
-"""
-_NETWORK_PROTOCOLS = "crypto,http,https,rtmp,rtmps,rtp,rtsp,rtsps,srt,tcp,tls,udp"
 _HDR_TRANSFERS = (16, 18)
 """The transfer characteristics PQ and HLG. Source: ITU-T H.273."""
-_PLACE = re.compile(r"([\w.-]+|\[[\w:]+\])(:\d+)?")
-"""HOST or HOST:PORT."""
 
 
 class VideoFrame(NamedTuple):
@@ -80,24 +67,7 @@ def is_video(source: str) -> bool:
 
     A video file is recognised by its suffix.
     """
-    return _is_stream(source) or _is_camera(source) or Path(source).suffix.lower() in SUFFIXES
-
-
-def hide_password(source: str) -> str:
-    """Return the source in a form that is safe to log.
-
-    An address keeps only its scheme, host and port, because cameras also take passwords in paths
-    and queries.
-    """
-    if not _is_stream(source):
-        return source
-    scheme, _, rest = source.partition("://")
-    head, *tail = re.split(r"[/?#]", rest)
-    place = head.rpartition("@")[2]
-    # A later "@" may end a password that has one of those characters.
-    if "@" in "".join(tail) or not _PLACE.fullmatch(place):
-        place = "..."
-    return f"{scheme}://{place}"
+    return is_stream(source) or is_camera(source) or Path(source).suffix.lower() in SUFFIXES
 
 
 def read_frames(source: str) -> Generator[VideoFrame]:
@@ -112,7 +82,7 @@ def read_frames(source: str) -> Generator[VideoFrame]:
     number = 0
     try:
         with ExitStack() as stack:
-            container = _open(source, stack)
+            container = open_source(source, stack)
             track = _prepare_track(container, name)
             is_live, packets = _read_packets(source, container, track)
             first_s = None
@@ -124,9 +94,9 @@ def read_frames(source: str) -> Generator[VideoFrame]:
                     pixels = _convert_frame(frame, float(track.sample_aspect_ratio or 1))
                     yield VideoFrame(number, at_s - first_s, pixels, is_live)
                     number += 1
-    except (av.FFmpegError, OSError) as exc:  # its own text has the password
+    except (av.FFmpegError, OSError) as exc:
         place = f"frame {number} of {name}" if number else name
-        raise InvalidDataset(f"cannot read {place}: {exc.strerror}") from None
+        raise InvalidDataset(f"cannot read {place}: {describe_failure(source, exc)}") from None
 
     if not number:
         raise InvalidDataset(f"{name} has no frame that can be decoded")
@@ -288,66 +258,13 @@ def _convert_frame(frame: av.VideoFrame, pixel_aspect: float) -> np.ndarray:
     return pixels[:: -1 if down < 0 else 1, :: -1 if across < 0 else 1]
 
 
-def _open(source: str, stack: ExitStack) -> InputContainer:
-    """Open the source.
-
-    Raises FFmpeg's errors. RTSP goes over TCP, because lost UDP packets smear the image.
-
-    An MP4 file is downloaded first if there is room. Its index may be at its end, and not every
-    server can go back from there.
-    """
-    import av
-
-    def connect(
-        address: str | IO[bytes], kind: str | None = None, **options: str
-    ) -> InputContainer:
-        return stack.enter_context(
-            av.open(address, "r", format=kind, options=options, timeout=SILENCE_S)
-        )
-
-    if _is_camera(source):
-        return connect(source, "v4l2")
-    if not _is_stream(source):
-        path = url2pathname(urlsplit(source).path) if source.startswith("file://") else source
-        return connect(f"file:{path}", protocol_whitelist="file", format_whitelist=_FILE_FORMATS)
-    scheme, _, rest = source.partition("://")
-    address = f"{scheme.lower()}://{rest}"
-    container = connect(
-        address,
-        protocol_whitelist=_NETWORK_PROTOCOLS,
-        rtsp_transport="tcp",
-        analyzeduration="500000",
-        reconnect="1",
-    )
-    size = container.size or 0
-    if (
-        not 0 < size < shutil.disk_usage(tempfile.gettempdir()).free / 2
-        or "mp4" not in container.format.name
-    ):
-        return container
-    container.close()
-    copy = stack.enter_context(tempfile.TemporaryFile())  # noqa: SIM115
-    for part in connect(
-        address,
-        "data",
-        protocol_whitelist=_NETWORK_PROTOCOLS,
-        reconnect="1",
-        raw_packet_size="65536",
-    ).demux():
-        copy.write(part)
-        if copy.tell() >= size:
-            break
-    copy.seek(0)
-    return connect(copy, "mov")
-
-
 def _read_packets(
     source: str, container: InputContainer, track: av.VideoStream
 ) -> tuple[bool, Iterator[av.Packet[Any]]]:
     """Whether the source is live, and its packets."""
     packets = container.demux(track)
-    if not _is_stream(source):
-        return _is_camera(source), packets
+    if not is_stream(source):
+        return is_camera(source), packets
     if container.format.name in ("hls", "dash", "rtsp") or source.lower().startswith("rtmp"):
         return not container.duration, packets
     if container.format.name == "mpjpeg" or not source.lower().startswith("http"):
@@ -369,11 +286,3 @@ def _read_packets(
         if time.monotonic() > until_s:
             return True, itertools.chain(tried, packets)
     return False, itertools.chain(tried, packets)
-
-
-def _is_stream(source: str) -> bool:
-    return re.match(r"(?!file:)[a-z][a-z0-9]*://", source, re.IGNORECASE) is not None
-
-
-def _is_camera(source: str) -> bool:
-    return source.startswith(("/dev/video", "/dev/v4l/"))

@@ -13,8 +13,9 @@ import numpy as np
 from PIL import Image
 
 from drlctl.runtime.errors import InvalidDataset
+from drlctl.runtime.host.passwords import hide_password
 from drlctl.runtime.media.images import find_images, read_image
-from drlctl.runtime.media.video import hide_password, is_video, read_frames
+from drlctl.runtime.media.video import is_video, read_frames
 
 MIN_FRAMES = 16
 DIVISORS = (1, 2, 4, 8)

@@ -23,8 +23,9 @@ from drlctl.frontends.summary import report_findings
 from drlctl.frontends.video import answer_frames
 from drlctl.runtime.core.policy import RequestLimits
 from drlctl.runtime.errors import InvalidDataset
+from drlctl.runtime.host.passwords import hide_password
 from drlctl.runtime.media import video
-from drlctl.runtime.media.video import follow_frames, hide_password, read_frames
+from drlctl.runtime.media.video import follow_frames, read_frames
 from tests.support.core.machines import tiny_manifest
 from tests.support.live.cli import RunHere
 from tests.support.live.http_device import device_config
