@@ -39,6 +39,7 @@ from drlctl.commands import (
     up,
 )
 from drlctl.console.exit_codes import report as report_error
+from drlctl.runtime.host.passwords import hide_passwords
 from drlctl.runtime.host.signals import Terminated, raise_on_signal
 
 GROUPS = {
@@ -136,6 +137,7 @@ def _call(command: Callable[[], object]) -> object:
         raise
     except (Exception, KeyboardInterrupt, Terminated) as exc:
         if _is_usage(exc):
+            exc.message = hide_passwords(exc.message)  # type: ignore[union-attr]
             raise
         raise typer.Exit(report_error(exc)) from exc
 

@@ -33,6 +33,7 @@ from drlctl.runtime.config.parsing import (
 from drlctl.runtime.core.policy import RequestLimits
 from drlctl.runtime.core.topology import UNPROFILED_KEYS, UNPROFILED_TIER_KEYS, Topology
 from drlctl.runtime.errors import InvalidConfig, describe_unknown_name
+from drlctl.runtime.host.passwords import hide_passwords
 from drlctl.runtime.messages import TIERS, FitJob
 from drlctl.runtime.messages.common import AtLeastOne, Count, Fraction, NotNegative
 from drlctl.runtime.messages.goals import NO_GOALS, DeviceGoals, Goals
@@ -164,7 +165,8 @@ class SiteConfig(Config, kw_only=True):
     traces_url: Annotated[str, msgspec.Meta(pattern=r"^(https?://.+)?$")] = ""
     """Collector to which each device sends OpenTelemetry traces (OTLP over HTTP).
 
-    An example is http://127.0.0.1:4318. Devices need the extra `otel`. Default: no traces.
+    An example is http://127.0.0.1:4318. It takes no password. Devices need the extra `otel`.
+    Default: no traces.
     """
     max_traces_per_s: AtLeastOne = 5
     """Maximum traces per second and device: failed requests first, then the slowest."""
@@ -592,6 +594,12 @@ def _has_key(tables: dict[str, Any], key: str) -> bool:
 def read_scenario(path: Path) -> Scenario:
     """Read a scenario that drlctl itself has written. Raises InvalidConfig."""
     return locate_files(decode_scenario(_load_tables(path), str(path)), path.parent)
+
+
+def redact_scenario(scenario: Scenario) -> Scenario:
+    """The scenario without the passwords of URLs, as the folders of runs keep it."""
+    site = replace(scenario.site, traces_url=hide_passwords(scenario.site.traces_url))
+    return replace(scenario, site=site)
 
 
 def encode_scenario(scenario: Scenario) -> dict[str, Any]:

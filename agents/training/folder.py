@@ -21,7 +21,7 @@ import msgspec
 
 from drlctl.agents.training.configs import Algorithm, DQNConfig, PPOConfig
 from drlctl.envs.lossy import translate_renamed_keys
-from drlctl.envs.scenario import Scenario, decode_scenario
+from drlctl.envs.scenario import Scenario, decode_scenario, redact_scenario
 from drlctl.runtime.errors import InvalidInput
 from drlctl.runtime.storage.files import read_json, write_atomically, write_json
 
@@ -95,10 +95,12 @@ class TrainingFolder:
         tables = translate_renamed_keys(before.get("scenario", {}))
         tables.pop("fixed_keys", None)  # they no longer matter, because the scenario is stretched
         # Decode the scenario, so that absent keys compare as their defaults.
-        before["scenario"] = decode_scenario(tables, str(self.path / RUN_NAME))
+        before["scenario"] = redact_scenario(decode_scenario(tables, str(self.path / RUN_NAME)))
 
         given = msgspec.json.decode(msgspec.json.encode(request))
-        given["scenario"] = msgspec.structs.replace(request.scenario, fixed_keys=())
+        given["scenario"] = msgspec.structs.replace(
+            redact_scenario(request.scenario), fixed_keys=()
+        )
         changed = [name for name, value in given.items() if before.get(name) != value]
         if changed:
             raise InvalidInput(
@@ -110,7 +112,8 @@ class TrainingFolder:
         """Start a new run: write its arguments, and delete an older run's curve and checkpoints."""
         for name in (CURVE_NAME, CHECKPOINT_NAME, TAUS_NAME):
             (self.path / name).unlink(missing_ok=True)
-        write_json(self.path / RUN_NAME, request)
+        kept = msgspec.structs.replace(request, scenario=redact_scenario(request.scenario))
+        write_json(self.path / RUN_NAME, kept)
 
     def load_checkpoint(self, agent: Agent, name: str) -> Agent:
         """A saved agent, with the environment and the code of `agent`.

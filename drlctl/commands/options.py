@@ -437,6 +437,12 @@ def read_backend(
         if token or ca:
             raise typer.BadParameter("--backend-token and --backend-ca need --backend")
         return None
+    if any(sign in text for text in urls for sign in "@?"):
+        raise typer.BadParameter(
+            "the URL of --backend takes neither a password nor a query; put a bearer token into a"
+            " file, and give that with --backend-token"
+        )
+
     by_model = {model: url for model, _, url in (text.rpartition("=") for text in urls if text)}
     if len(by_model) < sum(map(bool, urls)):
         raise typer.BadParameter(

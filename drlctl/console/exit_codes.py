@@ -21,6 +21,7 @@ from drlctl.runtime.errors import (
     UnknownModel,
 )
 from drlctl.runtime.host.extras import EXTRAS, make_extra_error
+from drlctl.runtime.host.passwords import hide_passwords
 from drlctl.runtime.host.safe_text import make_printable_block
 from drlctl.runtime.host.signals import Terminated
 from drlctl.runtime.storage.newer_data import UPGRADE
@@ -70,9 +71,8 @@ def report(exc: BaseException) -> int:
     DRLCTL_DEBUG=1 adds the traceback.
     """
     if os.environ.get("DRLCTL_DEBUG", "") not in ("", "0"):
-        sys.stderr.write(
-            make_printable_block("".join(traceback.format_exception(exc)).rstrip()) + "\n"
-        )
+        trace = "".join(traceback.format_exception(exc)).rstrip()
+        sys.stderr.write(make_printable_block(hide_passwords(trace)) + "\n")
     if isinstance(exc, KeyboardInterrupt):
         return _print_error("interrupted", 128 + signal.SIGINT)
     if isinstance(exc, Terminated):
@@ -80,7 +80,7 @@ def report(exc: BaseException) -> int:
     if isinstance(exc, ModuleNotFoundError) and exc.name in EXTRAS["site"]:
         exc = make_extra_error("this command", "site")
 
-    message = make_printable_block(str(exc))
+    message = make_printable_block(hide_passwords(str(exc)))
     if isinstance(exc, DrlctlError):
         hints = (text for kind, text in _HINTS if isinstance(exc, kind) and text not in str(exc))
         hint = next((f"\nfix: {text}" for text in hints), "")

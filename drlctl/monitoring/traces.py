@@ -9,15 +9,17 @@ other without gaps, and each direction of a link gets half of its time.
 
 from __future__ import annotations
 
+import base64
 import heapq
 import logging
+import os
 import threading
 import time
 from collections import deque
 from collections.abc import Iterable
 from importlib.metadata import version
 from typing import NamedTuple
-from urllib.parse import urlsplit
+from urllib.parse import unquote, urlsplit
 
 from opentelemetry.context import Context
 from opentelemetry.exporter.otlp.proto.http.trace_exporter import OTLPSpanExporter
@@ -27,8 +29,11 @@ from opentelemetry.sdk.trace.export import BatchSpanProcessor
 from opentelemetry.trace import SpanKind, StatusCode, Tracer, set_span_in_context
 
 from drlctl.runtime.errors import InvalidConfig
+from drlctl.runtime.host.passwords import hide_password
 from drlctl.runtime.messages import ANSWERED, TIERS, Breakdown, Outcome, Tier
 
+ENDPOINT_VARIABLE = "OTEL_EXPORTER_OTLP_TRACES_ENDPOINT"
+"""OpenTelemetry's variable, in which a device has the site's receiver with its password."""
 PERIOD_S = 1.0
 MAX_WAITING = 20_000
 """Most outcomes of one period from which traces are chosen."""
@@ -106,7 +111,7 @@ def resolve_endpoint(url: str) -> str:
     """The URL with the standard path for traces, if it has no path. Raises InvalidConfig."""
     expected = (
         "site.traces_url must be the URL of a receiver of OTLP over HTTP, like"
-        f" http://127.0.0.1:4318, got {url!r}"
+        f" http://127.0.0.1:4318, got {hide_password(url)!r}"
     )
     try:
         parts = urlsplit(url)
@@ -121,6 +126,20 @@ def resolve_endpoint(url: str) -> str:
     return parts._replace(path="/v1/traces").geturl()
 
 
+def _make_exporter(site_url: str) -> OTLPSpanExporter:
+    """The exporter to the site's receiver, with this device's own URL for it if it has one."""
+    own_url = os.environ.get(ENDPOINT_VARIABLE, "")
+    is_same_receiver = hide_password(own_url) == hide_password(site_url)
+    parts = urlsplit(resolve_endpoint(own_url if is_same_receiver else site_url))
+
+    headers = None
+    if parts.username is not None:
+        login = f"{unquote(parts.username)}:{unquote(parts.password or '')}"
+        headers = {"authorization": f"Basic {base64.b64encode(login.encode()).decode()}"}
+    endpoint = parts._replace(netloc=parts.netloc.rpartition("@")[2]).geturl()
+    return OTLPSpanExporter(endpoint, headers=headers, timeout=EXPORT_TIMEOUT_S)
+
+
 class Traces:
     """Sends traces until it is closed. If the receiver is slow or down, traces are dropped."""
 
@@ -129,7 +148,7 @@ class Traces:
         self._device = device
         self._max_per_s = max_per_s
         self._log_at_s = 0.0
-        exporter = OTLPSpanExporter(resolve_endpoint(url), timeout=EXPORT_TIMEOUT_S)
+        exporter = _make_exporter(url)
         logging.getLogger(OTLPSpanExporter.__module__).addFilter(self._may_log)
         self._processor = BatchSpanProcessor(exporter, schedule_delay_millis=PERIOD_S * 1e3)
         self._tracers = {tier: self._make_tracer(tier) for tier in TIERS}

@@ -46,7 +46,7 @@ from drlctl.runtime.messages.site import Member
 from drlctl.runtime.storage.files import encode_json, read_file_state
 from drlctl.site.folder import describe_disk
 from drlctl.site.members import MEMBERS_NAME, Members, add_source_host, edit_members, read_members
-from drlctl.site.site_config import read_site_config
+from drlctl.site.site_config import read_site_config, redact_site_config
 
 log = logging.getLogger(__name__)
 
@@ -140,7 +140,7 @@ class Registry:
                 return replace(
                     membership,
                     machines=tuple(self.members.machines),
-                    site_config=read_site_config(self._folder),
+                    site_config=redact_site_config(read_site_config(self._folder)),
                 )
         except (DrlctlError, OSError) as exc:
             return Refused(request_id=query.request_id, message=str(exc))

@@ -25,6 +25,7 @@ from drlctl.envs.scenario import Scenario, decode_scenario, extend_tables, merge
 from drlctl.runtime.config.parsing import list_named_files, parse_setting
 from drlctl.runtime.core.policy import RequestLimits
 from drlctl.runtime.errors import InvalidConfig
+from drlctl.runtime.host.passwords import hide_password, hide_passwords
 from drlctl.runtime.messages import TIERS
 from drlctl.site.releases import ReleaseFolder
 
@@ -167,9 +168,21 @@ def format_site_config(scenario: Scenario) -> str:
 def rename_old_keys(text: str) -> str:
     """A configuration with the keys that `--set` takes, even if an older version has written it.
 
+    It is for people, so it lacks a password that such a version has accepted. Raises InvalidConfig.
+    """
+    return redact_site_config(tomli_w.dumps(_parse_tables(text))) if text else text
+
+
+def redact_site_config(text: str) -> str:
+    """A configuration without the password that version 0.4 has accepted in `site.traces_url`.
+
     Raises InvalidConfig.
     """
-    return tomli_w.dumps(_parse_tables(text)) if text else text
+    tables = _parse_tables(text)
+    url = tables.get("site", {}).get("traces_url", "")
+    if url == hide_passwords(url):
+        return text
+    return tomli_w.dumps(merge_tables(tables, {"site": {"traces_url": hide_password(url)}}))
 
 
 def apply_settings(text: str, settings: Sequence[str]) -> str:
@@ -215,7 +228,10 @@ def list_changes(before: str, after: str) -> dict[str, str]:
     old = list_values(before)
     new = list_values(after)
     keys = sorted(key for key in old | new if old.get(key) != new.get(key))
-    return {key: f"{key}: {old.get(key, 'default')} -> {new.get(key, 'default')}" for key in keys}
+    return {
+        key: hide_passwords(f"{key}: {old.get(key, 'default')} -> {new.get(key, 'default')}")
+        for key in keys
+    }
 
 
 def select_keys(keys: dict[str, str], patterns: Sequence[str]) -> list[str]:
@@ -246,12 +262,21 @@ def check_change(before: str, after: str) -> None:
 
 
 def check_no_files(before: str, after: str) -> None:
-    """Raise InvalidConfig if a change names a file or code.
+    """Raise InvalidConfig if a change names a file or code, or has a password.
 
     `fit.data.source` may be a name, which each device resolves itself.
     """
     scenario = parse_site_config(after)
-    files = set(list_named_files(scenario)) - set(list_named_files(parse_site_config(before)))
+    earlier = parse_site_config(before)
+    url = scenario.site.traces_url
+    if url != earlier.site.traces_url and url != hide_passwords(url):
+        raise InvalidConfig(
+            "every machine gets the site's configuration, so site.traces_url takes neither a"
+            " password nor a query; leave them out, and give each device the whole URL in"
+            " OTEL_EXPORTER_OTLP_TRACES_ENDPOINT"
+        )
+
+    files = set(list_named_files(scenario)) - set(list_named_files(earlier))
     # Without these characters the source is a name, not a path.
     if not set(scenario.fit.data.source) & set("/\\:."):
         files.discard(scenario.fit.data.source)

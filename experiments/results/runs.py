@@ -37,8 +37,9 @@ from typing import Any
 import msgspec
 import tomli_w
 
-from drlctl.envs.scenario import Scenario, encode_scenario, read_scenario
+from drlctl.envs.scenario import Scenario, encode_scenario, read_scenario, redact_scenario
 from drlctl.runtime.errors import InvalidInput
+from drlctl.runtime.host.passwords import hide_in_argument
 from drlctl.runtime.host.software import find_version
 from drlctl.runtime.models.registry import is_unlabelled
 from drlctl.runtime.storage.files import hold_lock, read_json, write_atomically, write_json
@@ -123,10 +124,9 @@ class RunFolder:
         return read_scenario(self.scenario)
 
     def save_scenario(self, scenario: Scenario) -> None:
-        """Write scenario.toml. Raises OSError."""
-        write_atomically(
-            self.scenario, tomli_w.dumps(_drop_none(encode_scenario(scenario))).encode()
-        )
+        """Write scenario.toml, without the passwords of URLs. Raises OSError."""
+        tables = encode_scenario(redact_scenario(scenario))
+        write_atomically(self.scenario, tomli_w.dumps(_drop_none(tables)).encode())
 
 
 def create_run(
@@ -154,11 +154,10 @@ def create_run(
     now = now or datetime.now(UTC)
     subject = scenario if isinstance(scenario, str) else scenario.name
     folder = _claim(root, name, f"{_sanitise_name(subject)}-{now:%Y%m%d-%H%M%S}")
+    words = command or [Path(sys.argv[0]).name.replace("__main__.py", "drlctl"), *sys.argv[1:]]
     info = RunInfo(
         name=folder.path.name,
-        command=shlex.join(
-            command or [Path(sys.argv[0]).name.replace("__main__.py", "drlctl"), *sys.argv[1:]]
-        ),
+        command=shlex.join(map(hide_in_argument, words)),
         seed=seeds[0],
         seeds=tuple(seeds),
         created_at=now.isoformat(timespec="seconds"),

@@ -25,7 +25,8 @@ def import_factory(target: str) -> Callable[..., Any]:
     Raises InvalidInput if it does not exist.
     """
     module_name, _, attribute = target.partition(":")
-    if not module_name or not attribute:
+    is_url = attribute.startswith("/")
+    if not module_name or not attribute or is_url:
         raise InvalidInput(
             f"the name of a factory must have the form package.module:factory, got {target!r}"
         )

@@ -18,6 +18,7 @@ from datetime import UTC, datetime
 
 import msgspec
 
+from drlctl.runtime.host.passwords import hide_passwords
 from drlctl.runtime.host.safe_text import make_printable, make_printable_block
 
 FORMAT_VARIABLE = "DRLCTL_LOG"
@@ -101,7 +102,7 @@ class TextLines(logging.Formatter):
 
     def format(self, record: logging.LogRecord) -> str:
         """The line, and an indented traceback if the record has one."""
-        return make_printable_block(super().format(record))
+        return make_printable_block(hide_passwords(super().format(record)))
 
     def formatMessage(self, record: logging.LogRecord) -> str:  # the name is logging's
         """The line with its details."""
@@ -130,7 +131,11 @@ class JsonLines(logging.Formatter):
         }
         if record.exc_info:
             line["error"] = self.formatException(record.exc_info)
-        return make_printable(msgspec.json.encode(line | getattr(record, "details", {})).decode())
+        members = {
+            name: hide_passwords(value) if isinstance(value, str) else value
+            for name, value in (line | getattr(record, "details", {})).items()
+        }
+        return make_printable(msgspec.json.encode(members).decode())
 
 
 def _format_value(value: str | float) -> str:

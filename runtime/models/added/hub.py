@@ -23,6 +23,8 @@ from drlctl.runtime.errors import (
     describe_unknown_name,
 )
 from drlctl.runtime.host.extras import needs_extra
+from drlctl.runtime.host.logs import TextLines
+from drlctl.runtime.host.passwords import hide_password, hide_passwords
 from drlctl.runtime.models.added.published import (
     CONFIG,
     MODULES,
@@ -318,10 +320,13 @@ def _import_package(name: str, extra: str) -> Any:
 def _use_hub(what: str) -> Iterator[Any]:
     """The package huggingface_hub, with drlctl's errors in place of its own."""
     hub = _import_package("huggingface_hub", "site")
+    # Its warnings about repeated requests have the URL of a mirror.
+    for handler in logging.getLogger("huggingface_hub").handlers:
+        handler.setFormatter(TextLines("%(message)s"))
     try:
         yield hub
     except Exception as exc:  # the classes for failed connections depend on its version
-        reason = str(exc).strip().partition("\n")[0]
+        reason = hide_passwords(str(exc).strip().partition("\n")[0])
         status = getattr(getattr(exc, "response", None), "status_code", None)
         if status in {401, 403, 404} or isinstance(exc, hub.errors.HFValidationError):
             raise UnknownModel(
@@ -329,7 +334,7 @@ def _use_hub(what: str) -> Iterator[Any]:
                 " or gated model needs `hf auth login`"
             ) from exc
         raise PeerLost(
-            f"cannot download {what}: {reason}; check the connection to {hub.constants.ENDPOINT},"
-            " or build the model on a host that has one, and give its folder to `drlctl models"
-            " add`"
+            f"cannot download {what}: {reason}; check the connection to"
+            f" {hide_password(hub.constants.ENDPOINT)}, or build the model on a host that has one,"
+            " and give its folder to `drlctl models add`"
         ) from exc

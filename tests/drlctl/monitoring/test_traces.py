@@ -21,7 +21,7 @@ pytest.importorskip("opentelemetry.exporter.otlp.proto.http", reason="needs the 
 from opentelemetry.proto.collector.trace.v1.trace_service_pb2 import ExportTraceServiceRequest
 
 from drlctl.client.client import Client
-from drlctl.monitoring.traces import Traces, build_spans, resolve_endpoint
+from drlctl.monitoring.traces import ENDPOINT_VARIABLE, Traces, build_spans, resolve_endpoint
 from drlctl.runtime.errors import InvalidConfig
 from drlctl.runtime.messages import Breakdown, Outcome
 from tests.support.live.processes import START_LIMIT_S
@@ -162,3 +162,29 @@ def test_a_device_sends_its_last_trace_before_it_ends(
     assert (
         attribute(dict(spans)["drlctl-device/device"], "drlctl.model").string_value == "digits-cnn"
     )
+
+
+@pytest.mark.parametrize("is_same_receiver", [True, False])
+def test_the_password_of_a_device_goes_only_to_its_receiver_and_into_no_log(
+    monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture, *, is_same_receiver: bool
+) -> None:
+    requests = []
+
+    class Handler(BaseHTTPRequestHandler):
+        def do_POST(self) -> None:
+            requests.append((self.path, self.headers["Authorization"]))
+            self.close_connection = True  # the exporter logs that
+
+    with HTTPServer(("127.0.0.1", 0), Handler) as server:
+        threading.Thread(target=server.serve_forever, args=(0.01,)).start()
+        own = f"{'127.0.0.1' if is_same_receiver else 'localhost'}:{server.server_port}"
+        monkeypatch.setenv(ENDPOINT_VARIABLE, f"http://me:s3c%40ret@{own}/in?token=s3cret")
+        monkeypatch.setattr("drlctl.monitoring.traces.EXPORT_TIMEOUT_S", 0.5)
+        with contextlib.closing(Traces(f"http://127.0.0.1:{server.server_port}", "a", 1)) as traces:
+            traces.add(Outcome(request_id=1, status="ok"))
+        server.shutdown()
+
+    with_password = ("/in?token=s3cret", "Basic bWU6czNjQHJldA==")
+    assert set(requests) == {with_password if is_same_receiver else ("/v1/traces", None)}
+    assert caplog.records
+    assert "s3c" not in caplog.text
