@@ -55,14 +55,14 @@ services:
     command: [exec drlctl join $$(cat /shared/device.join) --name device --http 0.0.0.0:7100]
     volumes: ["device:/var/lib/drlctl", "shared:/shared:ro", "./examples:/examples:ro"]
 
-  # Gives Prometheus the certificates and passwords of the pages, but no secret key.
+  # Gives Prometheus the certificates, and the tokens that open only /metrics.
   passwords:
     <<: *drlctl
     depends_on:
       cloud: { condition: service_healthy }
       device: { condition: service_healthy }
     command:
-      - copy() { install -D -m 644 -t /passwords/$$1 /of/$$2/keys/http.crt /of/$$2/keys/http.token; };
+      - copy() { install -D -m 644 -t /passwords/$$1 /of/$$2/keys/http.crt /of/$$2/keys/metrics.token; };
         data=.local/share/drlctl;
         copy controller edge/$$data/site; copy edge edge/$$data/site/node; copy cloud cloud/$$data/machine; copy device device/$$data/machine
     volumes: ["edge:/of/edge:ro", "cloud:/of/cloud:ro", "device:/of/device:ro", "passwords:/passwords"]

@@ -84,7 +84,8 @@ def read_controller_page(path: str) -> str:
     keys = Path(CLUSTER, "volume/.local/share/drlctl/site/keys")
     port = find_free_port()
     command = ["kubectl", "port-forward", "drlctl-controller-0", f"{port}:7103"]
-    headers = {"Authorization": f"Bearer {(keys / 'http.token').read_text()}"}
+    token = keys / ("metrics.token" if path == "/metrics" else "http.token")
+    headers = {"Authorization": f"Bearer {token.read_text()}"}
     request = urllib.request.Request(f"https://localhost:{port}{path}", headers=headers)
     context = ssl.create_default_context(cafile=keys / "http.crt")
 

@@ -25,7 +25,7 @@ from drlctl.http_server.connection import Handler, HttpRequest, HttpResponse
 from drlctl.http_server.server import HttpServer, parse_host_port
 from drlctl.http_server.tls import LoadCertificate
 from drlctl.runtime.errors import InvalidConfig
-from drlctl.runtime.keys.keyring import read_token
+from drlctl.runtime.keys.keyring import METRICS_TOKEN, read_token
 from drlctl.runtime.transport.sockets import is_local
 
 if TYPE_CHECKING:
@@ -77,7 +77,7 @@ class PagesConfig(msgspec.Struct, frozen=True, kw_only=True):
     address: str
     """HOST:PORT; port 0 is a free one."""
     keys: Path | None = None
-    """Folder of a keyring. The pages then have HTTPS, and need its token."""
+    """Folder of a keyring. The pages then have HTTPS, and need its tokens."""
     hosts: tuple[str, ...] = ()
     """Names for the certificate, beside the name and the addresses of this host."""
 
@@ -103,7 +103,13 @@ class PagesConfig(msgspec.Struct, frozen=True, kw_only=True):
             load_certificate, self.keys, [*self.hosts, parse_host_port(self.address)[0]]
         )
         return HttpStatus(
-            self.address, health, read_token(self.keys), certificate, more=more, api=api
+            self.address,
+            health,
+            read_token(self.keys),
+            certificate,
+            metrics_token=read_token(self.keys, METRICS_TOKEN),
+            more=more,
+            api=api,
         )
 
 
@@ -117,6 +123,7 @@ class HttpStatus:
         token: str = "",
         certificate: LoadCertificate | None = None,
         *,
+        metrics_token: str = "",
         more: Routes | None = None,
         api: Handler | None = None,
     ) -> None:
@@ -127,6 +134,7 @@ class HttpStatus:
         `token`: required as `Authorization: Bearer TOKEN`, or as password, by all pages but those
         about health; empty for none. Without a token, these pages answer only requests that name
         this host.
+        `metrics_token`: opens /metrics too, and nothing else.
         `certificate`: for HTTPS.
         """
         host, _ = parse_host_port(address)
@@ -142,7 +150,8 @@ class HttpStatus:
             ),
             **(more or {}),
         }
-        self._server = HttpServer(address, _App(pages, token, host, api).answer, certificate)
+        app = _App(pages, token, metrics_token, host, api)
+        self._server = HttpServer(address, app.answer, certificate)
         self.address = self._server.address
 
     async def _render(self, make_body: Callable[[], bytes], media_type: str) -> HttpResponse:
@@ -209,9 +218,12 @@ def _make_text_error(
 class _App:
     """Routes the requests of a server, and checks that their senders have access."""
 
-    def __init__(self, pages: Routes, token: str, host: str, api: Handler | None) -> None:
+    def __init__(
+        self, pages: Routes, token: str, metrics_token: str, host: str, api: Handler | None
+    ) -> None:
         self._pages = pages
         self._token = token
+        self._metrics_token = metrics_token
         self._api = api
         self._own_names = ("localhost", host.lower(), socket.gethostname().lower())
 
@@ -251,14 +263,15 @@ class _App:
         """The error for a request with a wrong token, host or origin; None if it may pass."""
         error = make_api_error if is_api else _make_text_error
         token = self._token
-        if token and not hmac.compare_digest(_read_given_token(request), token.encode()):
+        if token and not self._has_token(request):
             # For "Basic", a browser asks its user for a password. Programs read /metrics and
             # /status.
             asks_browser = not is_api and request.path not in ("/metrics", "/status")
             headers = {"WWW-Authenticate": 'Basic realm="drlctl"' if asks_browser else "Bearer"}
+            file = METRICS_TOKEN if request.path == "/metrics" else "http.token"
             return error(
                 401,
-                "this page needs the token in keys/http.token in the folder of the site or machine",
+                f"this page needs the token in keys/{file} in the folder of the site or machine",
                 headers,
             )
 
@@ -272,6 +285,14 @@ class _App:
         if (is_api or request.path == CONTROLS) and _is_from_another_site(request):
             return error(403, "a web page of another origin may not send requests")
         return None
+
+    def _has_token(self, request: HttpRequest) -> bool:
+        """Whether the request has a token that opens its path."""
+        given = _read_given_token(request)
+        if hmac.compare_digest(given, self._token.encode()):
+            return True
+        is_scrape = request.path == "/metrics" and bool(self._metrics_token)
+        return is_scrape and hmac.compare_digest(given, self._metrics_token.encode())
 
 
 def _is_from_another_site(request: HttpRequest) -> bool:

@@ -28,7 +28,7 @@ from msgspec.structs import replace
 from drlctl.runtime.errors import InvalidConfig, MalformedMessage, NotAllowed, PeerLost
 from drlctl.runtime.inference.providers import BackendConfig
 from drlctl.runtime.keys.identity import OwnKey
-from drlctl.runtime.keys.keyring import Keyring, has_key, make_keys
+from drlctl.runtime.keys.keyring import METRICS_TOKEN, Keyring, has_key, make_keys
 from drlctl.runtime.messages import (
     TIERS,
     DeviceCall,
@@ -104,11 +104,19 @@ class NodeOptions(msgspec.Struct, frozen=True, kw_only=True):
     """Set by `drlctl up`: the secret URL to which this device forwards the dashboard's controls."""
 
     @property
+    def allowed_code(self) -> list[str]:
+        """The policies, networks and data loaders of its operator that the node may import."""
+        loaders = [
+            path.removeprefix(DATASET)
+            for path in (self.data or {}).values()
+            if path.startswith(DATASET)
+        ]
+        return [*(self.allowed_policies or ()), *(self.networks or ()), *loaders]
+
+    @property
     def names_code(self) -> bool:
         """Whether the node imports any code of its operator."""
-        return bool(self.allowed_policies or self.networks) or any(
-            path.startswith(DATASET) for path in (self.data or {}).values()
-        )
+        return bool(self.allowed_code)
 
     def override(self, given: NodeOptions) -> NodeOptions:
         """A copy of these options, with each option of `given` that is not None."""
@@ -332,6 +340,7 @@ def _join(folder: Path, token: Token, name: str, hosts: Sequence[str], limit_s: 
     )
     for file in ("http.token", "own.key"):
         write_atomically(folder / "keys" / file, (attempt / "keys" / file).read_bytes())
+    (folder / "keys" / METRICS_TOKEN).unlink(missing_ok=True)  # the node makes a new one
 
     machine = Machine(
         controller_key=token.controller.hex(),

@@ -3,7 +3,8 @@
     own.key         the secret key, 64 hexadecimal digits
     allowed.json    the keys of others, with their names and roles; the node of a site has them in
                     memory instead
-    http.token      the password of the controller's status pages
+    http.token      the password of all pages, and of a device's HTTP requests
+    metrics.token   a password of /metrics alone; it is made when the pages are first served
 
 All files are readable by their owner only. Running processes notice changes of `allowed.json`
 within CHECK_S.
@@ -38,6 +39,7 @@ from drlctl.runtime.storage.files import (
 log = logging.getLogger(__name__)
 
 CHECK_S = 0.25
+METRICS_TOKEN = "metrics.token"  # noqa: S105  # the name of a file
 MIN_TOKEN_CHARS = 12
 
 Role = Literal["client", "trainer", "peer", "edge", "operator", "invited"]
@@ -204,17 +206,19 @@ def make_keys(folder: Path) -> None:
             write_atomically(folder / "own.key", generate_seed().hex().encode())
 
 
-def read_token(folder: Path) -> str:
-    """The password of the status pages.
+def read_token(folder: Path, name: str = "http.token") -> str:
+    """The password of the status pages, or the one in the file METRICS_TOKEN.
 
     A missing one is replaced. If the new one cannot be saved, only this process knows it.
     """
-    path = folder / "http.token"
+    path = folder / name
     with suppress(OSError, ValueError):
         if len(token := path.read_text(encoding="ascii").strip(" \t\r\n\0")) >= MIN_TOKEN_CHARS:
             return token
 
-    log.warning(
+    is_first_use = name == METRICS_TOKEN and not os.path.exists(path)
+    log.log(
+        logging.DEBUG if is_first_use else logging.WARNING,
         "%s has no password of %d characters or more, so the pages get a new one",
         path,
         MIN_TOKEN_CHARS,

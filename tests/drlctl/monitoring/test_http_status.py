@@ -8,6 +8,7 @@ import socket
 import ssl
 import threading
 from collections.abc import AsyncIterator, Iterator
+from http.client import HTTPSConnection
 from pathlib import Path
 from unittest.mock import Mock
 
@@ -51,6 +52,27 @@ def test_the_token_protects_what_the_pages_tell() -> None:
         "/metrics": [401, 401, 200],
         "/status": [401, 401, 200],
     }
+
+
+def test_the_token_for_metrics_opens_nothing_else(tmp_path: Path) -> None:
+    """Not even on a connection that has just shown it."""
+    make_keys(tmp_path)
+    config = PagesConfig(address="127.0.0.1:0", keys=tmp_path)
+    config.serve(Healthy()).close()
+    tokens = {name: (tmp_path / f"{name}.token").read_text() for name in ("metrics", "http")}
+
+    codes = {}
+    with contextlib.closing(config.serve(Healthy(), api=lambda _: HttpResponse(b"ok"))) as pages:
+        for name, token in tokens.items():
+            context = ssl.create_default_context(cafile=tmp_path / "http.crt")
+            client = HTTPSConnection(pages.address.removeprefix("https://"), context=context)
+            with contextlib.closing(client):
+                for path in ("/metrics", "/v2/models/net/infer", "/status"):
+                    client.request("GET", path, headers={"Authorization": f"Bearer {token}"})
+                    with client.getresponse() as response:
+                        response.read()
+                        codes.setdefault(name, []).append(response.status)
+    assert codes == {"metrics": [200, 401, 401], "http": [200, 200, 200]}
 
 
 @pytest.mark.parametrize("content", [b"", b" \t\r\n", b"\xff", b"ab", bytes(32), None])
