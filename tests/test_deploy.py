@@ -5,12 +5,14 @@ from __future__ import annotations
 import re
 import shutil
 import subprocess
+import sys
 from pathlib import Path
 from typing import Any
 
 import pytest
 import typer.main
 import yaml
+from msgspec.structs import replace
 
 from drlctl.cli import app
 from drlctl.operate.founding import prepare_site
@@ -87,8 +89,8 @@ def test_systemd_accepts_the_units(units: list[Unit], tmp_path: Path) -> None:
         (NodeOptions(data={"net": "/home/shop/photos"}), "/home/shop/photos", True),
         (NodeOptions(data={"net": "/root/photos"}, train_on="cpu:2"), "/root/photos", False),
         (
-            NodeOptions(networks=("mine:Net",), code_dir="/home/shop/code", providers=("cuda",)),
-            "/home/shop/code",
+            NodeOptions(data={"net": "/root/a.npz"}, train_on="cpu", providers=("cuda",)),
+            "/root/a.npz",
             True,
         ),
         (NodeOptions(allowed_policies=("/home/shop/own.py:Rule",)), "/home/shop/own.py", False),
@@ -122,6 +124,53 @@ def test_only_the_node_gets_the_library_path(
     (line,) = [line for line in lines if "LD_LIBRARY_PATH" in line]
     assert line.startswith('ExecStart="env" "LD_LIBRARY_PATH=/home/shop/cuda" "/')
     assert 'BindReadOnlyPaths=-"/home/shop/cuda"' in lines
+
+
+HOME_FILES = {
+    "mine.py": "import json, layers\nimport photos\ndef Net():\n    from lib.blocks import Block",
+    "layers.py": "import mine",
+    "lib/__init__.py": "",
+    "lib/blocks.py": "from . import other\nimport sizes",
+    "sizes.py": "",
+    "work/nets.py": "from .parts import Part",
+    "work/parts.py": "",
+    "work/taxes.py": "",
+    "json.py": "",
+    "diary.py": "",
+    "photos/me.jpg": "",
+    ".ssh/id_ed25519": "",
+}
+OF_MINE = {"mine.py", "layers.py", "lib", "sizes.py"}
+
+
+@pytest.mark.parametrize(
+    ("options", "expected"),
+    [
+        (NodeOptions(networks=("mine:Net",)), OF_MINE),
+        (NodeOptions(networks=("transformers",)), set()),
+        (NodeOptions(allowed_policies=("HOME/mine.py:Rule",)), OF_MINE),
+        (NodeOptions(allowed_policies=("lib.blocks:Rule",)), {"lib", "sizes.py"}),
+        (NodeOptions(data={"net": "dataset:work.nets:load"}), {"work/nets.py", "work/parts.py"}),
+    ],
+)
+def test_a_unit_sees_only_the_allowed_code(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, options: NodeOptions, expected: set[str]
+) -> None:
+    home = tmp_path / "home"
+    monkeypatch.setattr("drlctl.operate.systemd_units.HIDDEN_FOLDERS", (str(home),))
+    # Other tests leave folders with their own modules on the search path.
+    installed = [entry for entry in sys.path if not Path(entry).is_relative_to(tmp_path.parent)]
+    monkeypatch.setattr(sys, "path", installed)
+    for name, text in HOME_FILES.items():
+        (home / name).parent.mkdir(parents=True, exist_ok=True)
+        (home / name).write_text(text)
+    policies = tuple(each.replace("HOME", str(home)) for each in options.allowed_policies or ())
+    options = replace(options, allowed_policies=policies, code_dir=str(home))
+    save_first_boot(tmp_path / "machine", FirstBoot(options=options))
+
+    unit = format_unit(make_node_unit(tmp_path / "machine"), "shop")
+    readable = re.findall('BindReadOnlyPaths=-"(.*)"', unit)
+    assert {Path(path).relative_to(home).as_posix() for path in readable} == expected
 
 
 def test_alerts_name_metrics_that_exist() -> None:

@@ -19,6 +19,7 @@ from pathlib import Path
 import onnxruntime
 
 from drlctl.operate.services import Unit
+from drlctl.runtime.config.code_files import list_code_files
 from drlctl.runtime.errors import SystemFailure
 from drlctl.runtime.storage.files import get_user_id
 from drlctl.runtime.training.access import list_allowed_names
@@ -46,8 +47,8 @@ Source: nvidia-modprobe(1), and systemd.service(5), "Special executable prefixes
 def format_unit(unit: Unit, user: str) -> str:
     """The text of a unit file.
 
-    Within the home folders, the unit sees only its folder, Python, and the paths in the machine's
-    options.
+    Within the home folders, the unit sees only its folder, Python, and the paths and the code that
+    the machine's options name.
     """
     options = (read_machine(unit.folder) or read_first_boot(unit.folder)).options
     variables = {name: os.environ[name] for name in VARIABLES if name in os.environ}
@@ -95,16 +96,14 @@ def _list_readable(options: NodeOptions) -> list[Path]:
         sys.base_prefix,
         site.getusersitepackages(),
         str(Path(__file__).parents[2]),
-        options.code_dir or "",
         *list_allowed_names(),
     ]
     names += [
         folder for name in SEARCH_PATHS for folder in os.environ.get(name, "").split(os.pathsep)
     ]
-    names += [
-        *(options.data or {}).values(),
-        *(policy.partition(":")[0] for policy in options.allowed_policies or ()),
-    ]
+    names += (options.data or {}).values()
+    for target in options.allowed_code:
+        names += map(str, list_code_files(target, options.code_dir))
     if options.backend is not None:
         names += [options.backend.token_file, options.backend.ca_file]
 
