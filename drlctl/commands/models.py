@@ -39,11 +39,12 @@ def remove_command(
 ) -> None:
     """Remove one of your models, with all its versions.
 
-    Stop the nodes that serve it first. The files from which you added it stay.
+    Its samples are deleted too. A model that a site on this machine serves is refused. The files
+    from which you added it stay.
     """
-    from drlctl.runtime.models.registry import remove
+    from drlctl.workflows.modelling.forgetting import remove_model
 
-    remove(name)
+    remove_model(name)
     print_text(f"removed {name}")
 
 

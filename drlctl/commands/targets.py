@@ -132,8 +132,11 @@ def prepare_change(site: Path, change: Change, samples: str) -> Change:
     """
     from drlctl.site.site_config import read_site_config, read_site_scenario
     from drlctl.workflows.modelling.building import resolve_models
+    from drlctl.workflows.modelling.sites import remember_site
 
     models: Sequence[str] = change.models
     if samples and not models and read_site_config(site):
         models = read_site_scenario(site).models
-    return change._replace(models=resolve_models(models, samples), has_samples=bool(samples))
+    names = resolve_models(models, samples)
+    remember_site(site)
+    return change._replace(models=names, has_samples=bool(samples))

@@ -26,6 +26,7 @@ from drlctl.runtime.errors import InvalidConfig
 from drlctl.runtime.inference.own_inputs import OwnInputs
 from drlctl.runtime.models.build import ensure_model, ensure_models
 from drlctl.site.folder import get_temporary_site_dir, occupy
+from drlctl.workflows.modelling.sites import remember_site
 from drlctl.workflows.profiles.profiling import adapt_to_model
 
 
@@ -65,6 +66,7 @@ def occupy_temporary_site() -> Iterator[Path]:
         "`drlctl up` runs already; stop it, or give this one another folder in $DRLCTL_SITE",
     ):
         shutil.rmtree(folder, ignore_errors=True)  # a killed `up` leaves its site behind
+        remember_site(folder)
         try:
             yield folder
         finally:

@@ -5,6 +5,7 @@ Both are stored in one file next to the manifest.
 
 from __future__ import annotations
 
+import io
 import zipfile
 import zlib
 from collections.abc import Iterable, Iterator
@@ -19,6 +20,7 @@ from drlctl.runtime.artifacts.manifest import load_manifest
 from drlctl.runtime.errors import UnknownModel
 from drlctl.runtime.media.images import Frame, ImageFiles, ImageSpec
 from drlctl.runtime.messages import TensorSpec
+from drlctl.runtime.storage.files import write_atomically
 
 EXAMPLES_NAME = "examples.npz"
 SPLITS = ("validation", "test")
@@ -134,6 +136,15 @@ def _are_known(labels: np.ndarray) -> bool:
     return labels.ndim > 1 or bool(np.any(labels >= 0))
 
 
+def has_results(directory: Path, split: str, variant: str) -> bool:
+    """Whether the variant was measured on data. Its results stay if these are forgotten.
+
+    Raises UnknownModel like `load_examples`.
+    """
+    with _open_examples(directory) as arrays:
+        return f"correct_{split}_{variant}" in arrays
+
+
 def load_exit_results(directory: Path, split: str, variant: str) -> ExitResults:
     """The results of the variant's exits on a split. Raises UnknownModel like `load_examples`."""
     with _open_examples(directory) as arrays:
@@ -148,7 +159,7 @@ def load_exit_results(directory: Path, split: str, variant: str) -> ExitResults:
 def save_examples(
     directory: Path, examples: dict[str, Examples], results: dict[str, dict[str, ExitResults]]
 ) -> None:
-    """Write splits, and the results of each variant's exits on them."""
+    """Write splits, and the results of each variant's exits on them, for this user only."""
     arrays: dict[str, np.ndarray] = {}
     for split, part in examples.items():
         if isinstance(part.images, ImageFiles):
@@ -171,8 +182,9 @@ def save_examples(
             if of_variant.checks is not None:
                 arrays[f"checks_{split}_{variant}"] = of_variant.checks
 
-    with (directory / EXAMPLES_NAME).open("wb") as file:
-        np.savez_compressed(file, allow_pickle=False, **arrays)
+    content = io.BytesIO()
+    np.savez_compressed(content, allow_pickle=False, **arrays)
+    write_atomically(directory / EXAMPLES_NAME, content.getvalue())
 
 
 def draw_examples(specs: Iterable[TensorSpec], num: int, rng: np.random.Generator) -> Examples:
@@ -238,7 +250,7 @@ def load_sample_results(directory: Path, split: str, variant: str) -> ExitResult
 
     Without data, the last exit counts as always correct, and the others as always wrong.
     """
-    if not has_labels(directory, split):
+    if not has_results(directory, split, variant):
         correct = np.zeros(
             (len(load_manifest(directory).exit_ends), len(load_sample(directory, split).labels)),
             np.uint8,

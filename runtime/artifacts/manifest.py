@@ -287,7 +287,7 @@ class Manifest(msgspec.Struct, frozen=True, kw_only=True, dict=True):
     None for a model that comes with drlctl.
     """
     dataset: str
-    """Name of the training data; empty for an untrained model."""
+    """Name of the data, but never a path, because all nodes get it. Empty without data."""
     built_on: str
     """Host on which the reference times were measured."""
     source_hash: str = ""

@@ -443,6 +443,15 @@ def read_header(source: Path | Buffer) -> ImageHeader:
         )
 
 
+def read_orientation(source: Path | Buffer) -> int:
+    """The EXIF orientation, from 1 to 8; 1 if it cannot be read. Raises InvalidImage."""
+    with _open_image(source) as image, suppress(Exception):  # as in `_turn_upright`
+        orientation = image.getexif().get(ExifTags.Base.Orientation, 1)
+        if orientation in range(1, 9):
+            return int(orientation)
+    return 1
+
+
 def are_grey(files: Sequence[Path]) -> bool:
     """Whether all images are greyscale according to their headers. Raises InvalidImage."""
     modes = set()

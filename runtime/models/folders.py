@@ -1,10 +1,11 @@
-"""Folders of built models: name, check, write and copy them."""
+"""Folders of built models: name, check, write, copy and delete them."""
 
 from __future__ import annotations
 
 import glob
 import hashlib
 import os
+import re
 import secrets
 import shutil
 import tempfile
@@ -12,12 +13,20 @@ import zipfile
 from collections.abc import Callable
 from pathlib import Path
 
+import msgspec
+
 from drlctl.runtime.artifacts.examples import EXAMPLES_NAME
-from drlctl.runtime.artifacts.manifest import MANIFEST_NAME, load_manifest, read_stored, store
+from drlctl.runtime.artifacts.manifest import (
+    MANIFEST_NAME,
+    WEIGHTS_NAME,
+    load_manifest,
+    read_stored,
+    store,
+)
 from drlctl.runtime.artifacts.store import list_stored_files
 from drlctl.runtime.errors import UnknownModel
 from drlctl.runtime.models.spec.zoo import NAME_PATTERN
-from drlctl.runtime.storage.files import hold_lock, resolve_below
+from drlctl.runtime.storage.files import hold_lock, resolve_below, write_atomically
 
 KEY_DIGITS = 16
 IMPORTED = "imported"
@@ -27,6 +36,17 @@ TRAINED_NAME = "trained.safetensors"
 
 Further variants and training jobs start from them.
 """
+UNFINISHED_PREFIX = ".building-"
+_VARIANT_FILE = re.compile(rf"(\d+-\d+(x\d+)?|whole|head)\.onnx|{re.escape(WEIGHTS_NAME)}")
+"""The names of the files in the subfolder of a variant."""
+
+
+class _AnyManifest(msgspec.Struct):
+    """The fields that manifests of all formats have."""
+
+    model: str
+    variants: dict[str, object]
+    built_on: str
 
 
 def name_folder(parent: Path, name: str, key: str) -> Path:
@@ -35,10 +55,52 @@ def name_folder(parent: Path, name: str, key: str) -> Path:
 
 
 def list_folders(parent: Path, name: str) -> list[Path]:
-    """The folders of all builds of a model, the newest last."""
-    return sorted(
-        parent.glob(f"{glob.escape(name)}-{'[0-9a-f]' * KEY_DIGITS}"), key=os.path.getmtime
-    )
+    """The folders of all builds of a model, the newest last, also those of killed commands.
+
+    A user's folder with a similar name is not among them.
+    """
+    pattern = f"{glob.escape(name)}-{'[0-9a-f]' * KEY_DIGITS}"
+    found = [*parent.glob(pattern), *parent.glob(f"{UNFINISHED_PREFIX}*/{pattern}")]
+    return sorted((folder for folder in found if is_build(folder, name)), key=os.path.getmtime)
+
+
+def is_build(folder: Path, name: str) -> bool:
+    """Whether a folder has a manifest of this model, of any format."""
+    try:
+        manifest = msgspec.json.decode((folder / MANIFEST_NAME).read_bytes(), type=_AnyManifest)
+    except (OSError, ValueError, RecursionError, msgspec.MsgspecError):
+        return False
+    return manifest.model == name
+
+
+def delete_build(folder: Path) -> None:
+    """Delete the files of a built model, and the folders that are then empty.
+
+    Other files stay, and so does all that a symbolic link leads to. Raises OSError.
+    """
+    if folder.is_symlink():
+        folder.unlink()
+        return
+
+    (folder / EXAMPLES_NAME).unlink(missing_ok=True)
+    for variant in folder.iterdir():
+        if variant.is_symlink() or not variant.is_dir():
+            continue
+        files = [file for file in variant.iterdir() if _VARIANT_FILE.fullmatch(file.name)]
+        for file in files:
+            file.unlink()
+        if files:
+            _remove_if_empty(variant)
+
+    # The manifest goes last, so that a second attempt recognises the folder.
+    for name in (TRAINED_NAME, MANIFEST_NAME):
+        (folder / name).unlink(missing_ok=True)
+    _remove_if_empty(folder)
+
+
+def _remove_if_empty(folder: Path) -> None:
+    if not any(folder.iterdir()):
+        folder.rmdir()
 
 
 def check_whole(folder: Path) -> None:
@@ -77,7 +139,7 @@ def ensure_folder(folder: Path, write: Callable[[Path], None]) -> None:
         unfinished = folder.with_name(f".{folder.name}.building")
         for leftover in (unfinished, folder):
             shutil.rmtree(leftover, ignore_errors=True)
-        unfinished.mkdir()
+        unfinished.mkdir(mode=0o700)
         write(unfinished)
         os.rename(unfinished, folder)
 
@@ -88,9 +150,9 @@ def write_new_folder(parent: Path, name: str, write: Callable[[Path], None]) -> 
     A failure leaves nothing behind.
     """
     parent.mkdir(parents=True, exist_ok=True)
-    with tempfile.TemporaryDirectory(prefix=".", dir=parent) as temporary:
+    with tempfile.TemporaryDirectory(prefix=UNFINISHED_PREFIX, dir=parent) as temporary:
         unfinished = name_folder(Path(temporary), name, secrets.token_hex())
-        unfinished.mkdir()
+        unfinished.mkdir(mode=0o700)
         write(unfinished)
         return unfinished.rename(parent / unfinished.name)
 
@@ -117,7 +179,7 @@ def copy_folder(source: Path, parent: Path) -> Path:
         for file in list_stored_files(manifest):
             store(target, file.path, read_stored(source, file))
         for name in (EXAMPLES_NAME, MANIFEST_NAME):
-            shutil.copyfile(source / name, target / name)
+            write_atomically(target / name, (source / name).read_bytes())
 
     folder = name_folder(
         parent, manifest.model, hashlib.sha256((source / MANIFEST_NAME).read_bytes()).hexdigest()

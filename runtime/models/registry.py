@@ -10,21 +10,31 @@ That folder has:
                       model is removed
     imported/         the files that specifications name
 
+It may also have the user's own files, which nothing here changes.
+
 A specification is the recipe from which a model is built. It names code to import.
 So it is no part of a model's folder, and a model that was added as a folder has none.
 """
 
 from __future__ import annotations
 
-import shutil
+import hashlib
+from collections.abc import Collection
 from pathlib import Path
 
 import msgspec
 from msgspec.structs import replace
 
 from drlctl.runtime.artifacts.manifest import load_manifest
-from drlctl.runtime.errors import InvalidConfig, UnknownModel, describe_unknown_name
-from drlctl.runtime.models.folders import IMPORTED, check_whole, copy_folder, is_whole, list_folders
+from drlctl.runtime.errors import InvalidConfig, InvalidInput, UnknownModel, describe_unknown_name
+from drlctl.runtime.models.folders import (
+    IMPORTED,
+    check_whole,
+    copy_folder,
+    delete_build,
+    is_whole,
+    list_folders,
+)
 from drlctl.runtime.models.spec.options import ModelOptions
 from drlctl.runtime.models.spec.zoo import NAME_PATTERN, ZOO, ModelSpec
 from drlctl.runtime.storage.files import get_models_dir, read_json, write_json
@@ -199,40 +209,96 @@ def add_folder(source: Path) -> Path:
 
     A build of a zoo model then replaces this host's own.
 
-    Raises UnknownModel like `copy_folder`.
+    Raises UnknownModel like `copy_folder`, and InvalidConfig like `check_name`.
     """
+    check_whole(source)
+    _check_own_entry(load_manifest(source).model)
     folder = copy_folder(source, get_models_dir())
     write_json(_get_path(load_manifest(folder).model), _NameFile(folder=folder.name))
     return folder
 
 
-def remove(name: str) -> None:
-    """Remove a user's model with all its folders, and the imported files that no model needs.
-
-    Raises UnknownModel.
-    """
+def check_removable(name: str) -> None:
+    """Raise UnknownModel unless the name is one of the user's models, and like `check_name`."""
     if name not in list_names():
         raise UnknownModel(describe_unknown_name("model", name, list_names()))
     if name in ZOO and not _get_path(name).exists():
         raise UnknownModel(f"{name!r} comes with drlctl; only your own models can be removed")
+    _check_own_entry(name)
 
+
+def remove(name: str) -> list[Path]:
+    """Remove a user's model with all its builds, and the imported files that no model needs.
+
+    Returns the folders that stay, because they have other files too. Raises like `check_removable`.
+    """
+    check_removable(name)
+    folders = list_builds(name)
+    for folder in folders:
+        delete_build(folder)
     _get_path(name).unlink(missing_ok=True)
-    parent = get_models_dir()
-    for folder in list_folders(parent, name):
-        shutil.rmtree(folder)
+    delete_unused_imports()
+    return [folder for folder in folders if folder.exists()]
 
-    entries = b"".join(path.read_bytes() for path in parent.glob(f"*{_SUFFIX}"))
-    for path in (parent / IMPORTED).glob("[!.]*"):
-        if path.name.encode() not in entries:
+
+def list_builds(name: str) -> list[Path]:
+    """The folders of all versions of a user's model, also if the present one is damaged."""
+    parent = get_models_dir()
+    folders = list_folders(parent, name)
+    try:
+        entry = _read_entry(name) or _NameFile()
+    except UnknownModel:
+        return folders
+
+    present = parent / entry.folder
+    is_named_so = entry.folder.rpartition("-")[0] == name
+    if is_named_so and present.parent == parent and present.is_dir() and present not in folders:
+        folders.append(present)
+    return folders
+
+
+def delete_unused_imports(suffixes: Collection[str] = ()) -> None:
+    """Delete the imported files that no model names; with `suffixes`, only such files."""
+    parent = get_models_dir()
+    entries = b"".join(path.read_bytes() for path in parent.glob(f"*{_SUFFIX}") if path.is_file())
+    for path in (parent / IMPORTED).glob("[0-9a-f]" * 64 + ".*"):
+        is_meant = not suffixes or path.suffix.lower() in suffixes
+        if is_meant and path.name.encode() not in entries and _is_imported(path):
             path.unlink()
 
 
+def _is_imported(path: Path) -> bool:
+    """Whether a file is named after the hash of its content, as drlctl's copies are."""
+    if not path.is_file():
+        return False
+    with path.open("rb") as file:
+        return hashlib.file_digest(file, "sha256").hexdigest() == path.stem
+
+
 def check_name(name: str) -> None:
-    """Raise InvalidConfig for a name of the zoo."""
+    """Raise InvalidConfig for a name of the zoo, or if a user's file has the place of its entry."""
     if name in ZOO:
         raise InvalidConfig(
             f"{name!r} is the name of a model that comes with drlctl; choose another one with"
             " --name"
+        )
+    _check_own_entry(name)
+
+
+def _check_own_entry(name: str) -> None:
+    """A file that is no entry counts as a damaged one only if the model has builds."""
+    path = _get_path(name)
+    if NAME_PATTERN.fullmatch(name) is None or not path.exists():
+        return
+    try:
+        is_entry = {"folder", "spec"} <= read_json(path, dict, "an entry").keys()
+    except InvalidInput:
+        is_entry = False
+
+    if not is_entry and not list_folders(path.parent, name):
+        raise InvalidConfig(
+            f"drlctl needs {path} for the model {name!r}, but has not written that file; move it"
+            " away, or give the model another --name"
         )
 
 

@@ -168,7 +168,9 @@ class Offloader:
             # A subclass may override `get_outputs`.
             types = {each.name: each.type for each in session._outputs_meta}
             wanted = [(name, types.get(name, "")) for name in names or types]
-            return self._run_tensors(wanted, convert_feed(feed, session._inputs_meta), local)
+            return self._run_tensors(
+                session, wanted, convert_feed(feed, session._inputs_meta), local
+            )
         except StaysLocal as exc:
             reason = str(exc)
 
@@ -188,14 +190,19 @@ class Offloader:
             log.warning("drlctl: a call of %s runs locally, because %s.", self._label, text)
 
     def _run_tensors(
-        self, wanted: list[tuple[str, str]], feed: dict[str, np.ndarray], local: LocalCall
+        self,
+        session: onnxruntime.InferenceSession,
+        wanted: list[tuple[str, str]],
+        feed: dict[str, np.ndarray],
+        local: LocalCall,
     ) -> tuple[list[Any], str]:
         """`wanted` has the name and ONNX type of each output. Raises StaysLocal."""
         model = self._find_model()
         if model is None:
             local.run()
             self.explain(
-                "no site serves it here", lambda: advise_release(self._source, self._hash, feed)
+                "no site serves it here",
+                lambda: advise_release(session, self._source, self._hash, feed),
             )
             return local.run(), APPLICATION
         self._check_call(model, wanted, feed)

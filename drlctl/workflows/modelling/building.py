@@ -54,6 +54,7 @@ from drlctl.runtime.models.remembered import (
 )
 from drlctl.runtime.models.spec.options import ModelOptions, add_variant, name_option
 from drlctl.runtime.models.spec.zoo import ZOO
+from drlctl.workflows.modelling.forgetting import INPUT_OPTIONS, forget_inputs
 
 
 class Confidence(msgspec.Struct, frozen=True, kw_only=True):
@@ -150,6 +151,7 @@ def add_model(
     """Build and register a trained network without training it, or copy a built model's folder.
 
     A model that exists keeps the options that are not given again, except the fields in `reset`.
+    If these empty its samples, data or example, their copies are deleted.
     Raises like `add_spec`, `build_own` and `add_folder`.
     """
     if (Path(target) / MANIFEST_NAME).exists():
@@ -181,7 +183,10 @@ def add_model(
         make_portable(options, spec),
         hash_samples(options.samples),
     )
-    return report(build_own(spec, progress, source, addition))
+    folder = build_own(spec, progress, source, addition)
+    if any(field in reset and not getattr(named, field) for field in INPUT_OPTIONS):
+        forget_inputs(spec.name, folder, options)
+    return report(folder)
 
 
 def _complete_options(target: str, named: ModelOptions, reset: Sequence[str]) -> ModelOptions:

@@ -63,7 +63,7 @@ from drlctl.runtime.models.added.published import (
     select_metadata,
 )
 from drlctl.runtime.models.added.sources import name_target
-from drlctl.runtime.models.datasets import check_exists, check_labelled
+from drlctl.runtime.models.datasets import OWN_DATA, check_exists, check_labelled
 from drlctl.runtime.models.datasets.arrays import (
     Arrays,
     is_array_file,
@@ -580,7 +580,7 @@ def _add_meaning(
     types, trial_run = _try_network(spec, network, example)
     given = Source(OPTION, options.settings)
     implied = Source(
-        Path(data.source).name,
+        OWN_DATA,
         Settings(classes=data.arrays.classes or None if data.arrays else None),
     )
     declared = merge(network.published)[0].classes

@@ -51,6 +51,7 @@ from drlctl.runtime.models.building.checked_variants import EXACT, CheckedVarian
 from drlctl.runtime.models.building.comparison import HALF_TOLERANCE, Case
 from drlctl.runtime.models.building.fitted_exits import MAX_FITTED, ExitFitter
 from drlctl.runtime.models.building.measure import measure
+from drlctl.runtime.models.datasets import name_publicly
 from drlctl.runtime.models.datasets.sample import SIZES, examples_of
 from drlctl.runtime.models.graph import onnx_file
 from drlctl.runtime.models.graph.backbone import mark_as_one_prediction
@@ -160,6 +161,7 @@ def write_model(
         {name: splits[name] for name in SPLITS},
         progress,
         has_fitted_exits=exits is not None,
+        saves_stand_ins=spec.dataset is None and spec.example is not None,
     )
     write_manifest(_drop_useless_resolutions(spec, measured, variants), directory)
     progress("done", 1.0)
@@ -293,7 +295,7 @@ def _describe(
         warnings=spec.warnings,
         variants={},
         evidence=None if spec.is_shipped else {},
-        dataset=spec.dataset or "",
+        dataset=name_publicly(spec.dataset or ""),
         is_unlabelled=spec.dataset is not None and not spec.has_labels,
         built_on=f"{platform.node()} ({platform.machine()})",
     )

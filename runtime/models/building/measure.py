@@ -30,7 +30,6 @@ from drlctl.runtime.artifacts.examples import (
 )
 from drlctl.runtime.artifacts.manifest import ImageInput, Manifest, VariantInfo
 from drlctl.runtime.artifacts.reading import CLASS
-from drlctl.runtime.artifacts.tensor_types import TEXT
 from drlctl.runtime.host.progress import Progress
 from drlctl.runtime.host.threads import map_in_threads
 from drlctl.runtime.inference.calibration import thin_checks
@@ -40,6 +39,7 @@ from drlctl.runtime.inference.quality import stack_summaries
 from drlctl.runtime.media.images import ImageFiles
 from drlctl.runtime.models.building.doubts import list_doubts
 from drlctl.runtime.models.building.evidence import collect_evidence, collect_results, grade_example
+from drlctl.runtime.models.building.trial_inputs import find_parameters, replace_examples
 from drlctl.runtime.transport.codecs.payload import pack
 
 NUM_ROUNDS = 60
@@ -51,11 +51,6 @@ NUM_REPEATS = 4
 """Consecutive runs of a segment. The first one is not measured, because it fills the caches."""
 NUM_DECODED = 40
 """Number of images whose decoding is timed."""
-MAX_PARAMETERS = 16
-"""Largest number of values in a tensor with sizes or settings.
-
-Paddings have two for each of at most 8 axes.
-"""
 MAX_EARLY_EXIT_LOSS = 0.005
 """Largest loss of validation accuracy through early exits."""
 
@@ -66,10 +61,12 @@ def measure(
     progress: Progress,
     *,
     has_fitted_exits: bool = False,
+    saves_stand_ins: bool = False,
 ) -> Manifest:
     """The directory's manifest with its measurements.
 
-    It also saves the examples, and labels unlabelled ones with exact predictions.
+    It also saves the examples, and labels unlabelled ones with exact predictions. With
+    `saves_stand_ins`, it saves made-up inputs in their place.
 
     Only exits that were trained with the network get thresholds. Fitted ones answer in a cascade.
     """
@@ -90,9 +87,10 @@ def measure(
         for split, rows in graded.items()
         if not examples[split].has_labels
     }
-    save_examples(
-        directory, examples | labelled, {split: found.get(split, {}) for split in examples}
-    )
+    saved = examples | labelled
+    if saves_stand_ins:
+        saved = dict.fromkeys(examples, replace_examples(engine, examples[SPLITS[0]]))
+    save_examples(directory, saved, {split: found.get(split, {}) for split in examples})
     progress("timing", 0.8)
     manifest = _add_measurements(engine, examples, found, with_thresholds=not has_fitted_exits)
     if graded and manifest.origins and manifest.prediction_type == CLASS:
@@ -129,7 +127,7 @@ def _add_measurements(
     for name, info in engine.manifest.variants.items():
         measured = replace(
             info,
-            parameters=_find_parameters(engine, name, examples[SPLITS[0]].inputs(0)),
+            parameters=find_parameters(engine, name, examples[SPLITS[0]].inputs(0)),
             stage_reference_s=references[name][0],
             head_reference_s=references[name][1],
             accuracy={
@@ -197,33 +195,6 @@ def _measure_reference_times(
 def _time_fastest_s(work: Callable[[], object]) -> float:
     """The shortest of several consecutive runs."""
     return min(timeit.repeat(work, number=1, repeat=NUM_REPEATS)[1:])
-
-
-def _find_parameters(
-    engine: Engine, variant: str, inputs: Sequence[np.ndarray]
-) -> dict[str, tuple[int | float, ...]]:
-    """Find the values of sizes and settings at the cuts of a user's network.
-
-    These are small tensors that have no batch axis, or that hold integers. Texts are recorded as
-    empty. The result is for `VariantInfo.parameters`.
-    """
-    manifest = engine.manifest
-    found: dict[str, tuple[int | float, ...]] = {}
-    for cut, tensors in enumerate(
-        engine.run_to_cuts(variant, inputs, manifest.num_stages - 1) if manifest.own_inputs else ()
-    ):
-        for index, tensor in enumerate(tensors):
-            is_setting = tensor.ndim < 2 or tensor.dtype in (np.int32, np.int64)
-            if cut == 0 and manifest.own_inputs[index].dtype == TEXT:
-                found[f"0/{index}"] = (0,)
-            elif (
-                is_setting
-                and 0 < tensor.size <= MAX_PARAMETERS
-                and tensor.dtype != bool
-                and np.isfinite(tensor).all()
-            ):
-                found[f"{cut}/{index}"] = tuple(tensor.reshape(-1).tolist())
-    return found
 
 
 def _time_decoding(manifest: Manifest, examples: Examples) -> ImageInput | None:

@@ -10,6 +10,9 @@ from drlctl.runtime.models.datasets import folder
 from drlctl.runtime.models.datasets.built_in import BUILT_IN, load_built_in
 from drlctl.runtime.models.datasets.dataset import Dataset
 
+OWN_DATA = "your data"
+"""Stands for the path of a user's data wherever other machines could read it."""
+
 
 def load_dataset(source: str | Path, seed: int = 0) -> Dataset:
     """Load a built-in data set by name, or one from a directory, with all three splits.
@@ -37,6 +40,11 @@ def load_dataset(source: str | Path, seed: int = 0) -> Dataset:
         # Imports scikit-learn, which takes seconds.
         from drlctl.runtime.models.datasets.splitting import complete_splits
     return Dataset(classes=found.classes, splits=complete_splits(found.splits, seed))
+
+
+def name_publicly(source: str) -> str:
+    """The name of a built-in data set, or else OWN_DATA. It is empty without data."""
+    return source if not source or source in BUILT_IN else OWN_DATA
 
 
 def check_exists(path: Path) -> None:

@@ -22,15 +22,17 @@ import numpy as np
 from msgspec.structs import replace
 
 from drlctl.runtime.artifacts.examples import Examples, draw_examples
-from drlctl.runtime.errors import InvalidDataset
+from drlctl.runtime.errors import InvalidDataset, InvalidImage
 from drlctl.runtime.media.images import (
     Frame,
     ImageFiles,
     ImageSpec,
+    Mode,
     find_all_images,
     find_images,
     read_images,
 )
+from drlctl.runtime.media.metadata import strip_metadata
 from drlctl.runtime.models.datasets import folder, load_dataset
 from drlctl.runtime.models.datasets.arrays import (
     LABELS,
@@ -303,7 +305,7 @@ def _read(labelled_files: Images, spec: ModelSpec, *, as_files: bool) -> Example
     """Read images or sounds.
 
     `as_files`: keep images as files, which requests send and which need less memory; else decode
-    them.
+    them. The files lose their metadata.
     """
     files, labels = zip(*labelled_files, strict=True)
     if spec.sampling_rate_hz:
@@ -318,16 +320,25 @@ def _read(labelled_files: Images, spec: ModelSpec, *, as_files: bool) -> Example
 
     _, channels, height, width = spec.input.shape
     frame = Frame(height, width, spec.images or ImageSpec())
+    mode: Mode = "L" if channels == 1 else "RGB"
     if not as_files:
-        images = read_images(files, "L" if channels == 1 else "RGB", frame)[:, None]
+        images = read_images(files, mode, frame)[:, None]
         return Examples(images=images, labels=np.array(labels, dtype=np.int64))
 
-    contents = [file.read_bytes() for file in files]
-    num_kept = max(MIN_STORED, MAX_STORED_BYTES * len(contents) // sum(map(len, contents)))
+    total_bytes = max(1, sum(file.stat().st_size for file in files))
+    num_kept = max(MIN_STORED, MAX_STORED_BYTES * len(files) // total_bytes)
+    contents = [_read_without_metadata(file, mode) for file in files[:num_kept]]
     return Examples(
-        images=ImageFiles(contents[:num_kept], channels, frame),
+        images=ImageFiles(contents, channels, frame),
         labels=np.array(labels[:num_kept], dtype=np.int64),
     )
+
+
+def _read_without_metadata(file: Path, mode: Mode) -> bytes:
+    try:
+        return strip_metadata(file.read_bytes(), mode)
+    except InvalidImage as exc:
+        raise InvalidImage(f"{file}: {exc}") from exc
 
 
 def _take_first(examples: Examples, size: int | None, spec: ModelSpec) -> Examples:

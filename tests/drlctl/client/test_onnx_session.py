@@ -164,6 +164,21 @@ def test_without_a_site_it_computes_locally_and_says_so_once(
     assert f"`drlctl models add {file} --name {name}` and `drlctl release {name}`" in advice
 
 
+def test_a_capture_is_private_and_has_no_real_values(
+    file: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    folder = file.parent / "captures"
+    monkeypatch.setenv("DRLCTL_CAPTURE", str(folder))
+    call(drlctl.InferenceSession(file.read_bytes()))
+
+    modes = {path.suffix: path.stat().st_mode & 0o777 for path in (folder, *folder.iterdir())}
+    assert modes == {"": 0o700, ".npz": 0o600, ".onnx": 0o600}
+    with np.load(next(folder.glob("*.npz"))) as saved:
+        for name, real in FEED.items():
+            assert (saved[name][0].shape, saved[name].dtype) == (real.shape, real.dtype)
+            assert not np.array_equal(saved[name][0], real)
+
+
 def test_a_failed_capture_fails_no_call(
     file: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:

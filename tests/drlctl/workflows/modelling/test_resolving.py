@@ -21,6 +21,7 @@ from drlctl.runtime.artifacts.manifest import Manifest, load_manifest
 from drlctl.runtime.artifacts.source import hash_source
 from drlctl.runtime.errors import InvalidConfig, InvalidModel
 from drlctl.runtime.models.build import ensure_model
+from drlctl.runtime.models.registry import find_spec
 from drlctl.workflows.modelling.building import resolve_model, resolve_models
 from tests.support.experiments.summaries import NOISE, three_seeds
 from tests.support.live.cli import RunHere
@@ -105,7 +106,7 @@ def test_adding_a_model_again_changes_only_what_is_named(
 
     add("--bgr", "--mean", "0.5", "--std", "0.25", "--resize", "20", "--data", images.name)
     manifest = add("--std", "0.5", "--fit", "stretch", cwd=images)
-    assert (manifest.dataset, manifest.is_unlabelled) == (str(images), False)
+    assert (find_spec("net").dataset, manifest.is_unlabelled) == (str(images), False)
     manifest = add("--samples", images)
     preprocessing = manifest.images
     assert (preprocessing.colours, preprocessing.mean, preprocessing.std, preprocessing.fit) == (

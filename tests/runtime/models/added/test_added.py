@@ -237,9 +237,9 @@ def test_one_example_is_enough_for_cuts_and_times(tmp_path: Path) -> None:
     )
     info = load_manifest(directory).variants["fp32"]
     assert (info.cuts[0][0].dtype, info.accuracy) == ("float32", {})
-    assert (
-        load_examples(directory, "test").images.tolist() == np.full((1, 1, 3, 16, 16), 0.5).tolist()
-    )
+    saved = load_examples(directory, "test").array
+    assert saved.shape == (1, 1, 3, 16, 16)
+    assert 0.5 not in saved
 
 
 @pytest.mark.parametrize(

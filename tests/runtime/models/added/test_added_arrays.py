@@ -157,10 +157,8 @@ def test_examples_are_enough_for_cuts_and_times(tmp_path: Path) -> None:
     (tmp_path / "texts.npz").unlink()
     directory = build_spec(spec, tmp_path)
     assert load_manifest(directory).variants["fp32"].accuracy == {}
-    np.testing.assert_array_equal(
-        load_examples(directory, "test").inputs(1),
-        [data["input_ids"][1:], data["attention_mask"][1:]],
-    )
+    stand_ins = [np.ones_like(data[name][1:]) for name in ("input_ids", "attention_mask")]
+    np.testing.assert_array_equal(load_examples(directory, "test").inputs(1), stand_ins)
 
 
 class Transformer(nn.Module):
