@@ -65,7 +65,7 @@ def _print_end(end: RolloutEnd) -> None:
         print_text(end.reason)
 
     num_running = view.num_nodes - len(view.behind) - view.num_more_behind
-    line = f"release {end.release} runs on {num_running} of {view.num_nodes} connected nodes"
+    line = f"release {view.present} runs on {num_running} of {view.num_nodes} connected nodes"
     if view.behind:
         line += f"; still updating: {', '.join(node.name for node in view.behind)}"
     if view.num_more_behind:

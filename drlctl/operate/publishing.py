@@ -17,7 +17,6 @@ pretrained policy is the agent that comes with drlctl.
 from __future__ import annotations
 
 import logging
-import shutil
 from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 from tempfile import TemporaryDirectory
@@ -51,6 +50,7 @@ from drlctl.runtime.errors import (
 from drlctl.runtime.host.software import SOFTWARE_VERSION
 from drlctl.runtime.inference.engine import have_same_outputs
 from drlctl.runtime.messages import IDLE_PERIOD_S
+from drlctl.runtime.storage.files import copy_files
 from drlctl.runtime.storage.measurements import measure_once
 from drlctl.site.releases import Order, ReleaseFolder, RolloutMode, read_site_key
 from drlctl.site.site_config import (
@@ -119,7 +119,7 @@ def publish(
     pretrained policy. `tell` gets lines for the owner.
 
     Raises InvalidConfig, UnknownModel, InvalidBundle if a policy does not fit, InvalidRelease and
-    NotStored.
+    NotStored. The site's folder is then as it was.
     """
     key = read_site_key(site)
     folder = ReleaseFolder(site)
@@ -165,11 +165,12 @@ def publish(
         _check_speeds(parse_site_config(text).topology, folder.manifest(models[0]).full_reference_s)
         chosen = _choose_policies(folder, base, draft, policies, policy_specs or {}, tell=tell)
         released = {name: folder.add_policy(policy) for name, policy in chosen.items()}
+        _check_base(folder, base)
         release = folder.add(replace(draft, policies=released), key).release
         if before:
             for line in list_changes(before, release.site_config).values():
                 tell(line)
-        return release, folder.order(release.number, mode)
+        return release, folder.order(release.number, mode, base.number if before else 0)
 
 
 def serves_network(site: Path, model_dir: Path) -> bool:
@@ -293,6 +294,19 @@ def _find_base(folder: ReleaseFolder, tell: Callable[[str], None], *, may_replac
         " want them"
     )
     return folder.read(present).release
+
+
+def _check_base(folder: ReleaseFolder, base: Release) -> None:
+    """Raise InvalidRelease if a rollout has ended since `_find_base`, and so changed its result.
+
+    The new release would undo one that has just passed its canary, or bring a failed one back.
+    """
+    now = _find_base(folder, lambda _: None, may_replace=True)
+    if now.number != base.number:
+        raise InvalidRelease(
+            f"this release was prepared from release {base.number}, but the site now has release"
+            f" {now.number}; nothing has changed, so run the command again"
+        )
 
 
 def _choose_mode(
@@ -450,7 +464,8 @@ def _ensure_privacy(
         return model
 
     with TemporaryDirectory(prefix="drlctl-") as name:
-        copy = shutil.copytree(model_dir, Path(name) / "model")
+        copy = Path(name) / "model"
+        copy_files(model_dir, copy)
         store_similarities(copy, similarities)
         return folder.add_model(copy)
 

@@ -14,7 +14,9 @@ from pathlib import Path
 from typing import Literal
 
 import msgspec
+from msgspec.structs import replace
 
+from drlctl.agents.learned.bundle import BundleFiles
 from drlctl.experiments.studies.fit.run import TrainedVersion
 from drlctl.operate.publishing import publish
 from drlctl.runtime.artifacts.release import Release
@@ -22,6 +24,7 @@ from drlctl.runtime.errors import InvalidRelease
 from drlctl.runtime.messages import RolloutView
 from drlctl.runtime.models.registry import switch_version
 from drlctl.site.releases import Order, ReleaseFolder, RolloutMode, RolloutState
+from drlctl.site.site_config import list_values
 
 LOOK_S = 0.1
 """Time between two looks at the controller's state."""
@@ -94,7 +97,7 @@ def adopt_versions_in_use(site: Path) -> None:
 def follow(site: Path, order: Order, tell: Callable[[str], None]) -> RolloutEnd:
     """Wait until an order is carried out or has failed, even across restarts of the controller.
 
-    `tell` gets each update once.
+    If a later release has all of its changes, that one counts. `tell` gets each update once.
     """
     folder = ReleaseFolder(site)
     began_at_s = time.monotonic()
@@ -104,23 +107,79 @@ def follow(site: Path, order: Order, tell: Callable[[str], None]) -> RolloutEnd:
     while True:
         state = folder.state()
         now_s = time.monotonic()
-        if state.order_id >= order.id and state.view.present == order.number:
+        followed = _find_heir(folder, order, state) or order
+        if state.order_id >= order.id and state.view.present == followed.number:
             in_use_at_s = in_use_at_s or now_s
             most_nodes = max(most_nodes, state.view.num_nodes)
 
         num_gone = max(0, most_nodes - state.view.num_nodes)
         is_patient = _may_keep_waiting(in_use_at_s, now_s, num_gone)
-        end = find_rollout_end(order, state, is_patient=is_patient, num_gone=num_gone)
+        end = find_rollout_end(followed, state, is_patient=is_patient, num_gone=num_gone)
         if end is not None:
-            return end
+            return end if state.order_id == order.id else _explain_overtaken(folder, order, end)
 
-        news = _list_news(site, order, state, waited_s=now_s - began_at_s)
+        news = _list_news(site, followed, state, waited_s=now_s - began_at_s)
         for line in news:
             if line not in told:
                 tell(line)
 
         told = news
         time.sleep(LOOK_S)
+
+
+def _find_heir(folder: ReleaseFolder, order: Order, state: RolloutState) -> Order | None:
+    """The later order whose release has all changes of this one, and is in use or on its way."""
+    view = state.view
+    if state.order_id <= order.id or view.present == order.number:
+        return None
+    for number in (view.present, view.candidate):
+        if number > order.number and _list_lost(folder, order, number) == []:
+            return replace(order, number=number)
+    return None
+
+
+def _list_lost(folder: ReleaseFolder, order: Order, number: int) -> list[str] | None:
+    """The parts that an order has changed, and that are different in this release.
+
+    None if one of the releases is no longer there.
+    """
+    try:
+        before, wanted, other = (
+            _list_parts(folder.read(each).release) for each in (order.base, order.number, number)
+        )
+    except InvalidRelease:
+        return None
+    changed = [part for part in before | wanted if before.get(part) != wanted.get(part)]
+    return [part for part in changed if other.get(part) != wanted.get(part)]
+
+
+def _list_parts(release: Release) -> dict[str, object]:
+    """The name of each part of a release that an operator chooses -> its value."""
+    settings = list_values(release.site_config)
+    parts: dict[str, object] = {
+        key: value for key, value in settings.items() if key not in ("model", "other_models")
+    }
+    parts |= {f"model {model}": version for model, version in release.versions.items()}
+    parts |= {f"move of {move.source}": move.target for move in release.moves}
+    for model, policy in release.policies.items():
+        # Other settings change a policy's digest, but not its weights.
+        weights = policy.bundle_files[BundleFiles._fields.index("weights")]
+        parts[f"policy for {model}"] = (policy.policy_spec, weights.sha256)
+    return parts
+
+
+def _explain_overtaken(folder: ReleaseFolder, order: Order, end: RolloutEnd) -> RolloutEnd:
+    """The end of an order after which another was given, so that the news are of that one."""
+    present = end.rollout.present
+    if end.result == "withdrawn":
+        reason = f"release {order.number} is withdrawn: a later order has replaced it"
+        if lost := _list_lost(folder, order, present):
+            reason += f", and release {present} does not have its {', '.join(lost)}"
+    elif present == order.number:
+        reason = f"release {order.number} is in use"
+    else:
+        reason = f"release {order.number} is in use as a part of the later release {present}"
+    return replace(end, release=order.number, reason=reason)
 
 
 def _may_keep_waiting(in_use_at_s: float | None, now_s: float, num_gone: int) -> bool:

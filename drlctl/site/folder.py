@@ -2,6 +2,7 @@
 
 keys/           the controller's keyring
 members.json    machines and tokens
+init.json       the arguments that `drlctl init` has already applied
 releases/       signed releases, and the state of the rollout
 files/          model files and bundles, by their hashes
 models/         the folder of each released model, with its examples
@@ -12,7 +13,7 @@ pid             the process id of `drlctl init` while that runs in the foregroun
 up/site/        the site of `drlctl up` while that runs, with further nodes in node-NAME/
 
 A file NAME.spare is a second copy of NAME.json. Commands on the controller's host write into the
-site's folder, and a running controller notices their changes.
+site's folder, and a running controller notices their changes. inventory.py must know each file.
 """
 
 from __future__ import annotations
@@ -25,7 +26,7 @@ from collections.abc import Iterator
 from pathlib import Path
 
 from drlctl.runtime.errors import InvalidConfig
-from drlctl.runtime.storage.files import get_models_dir
+from drlctl.runtime.storage.files import find_unmoved_dir, get_data_dir
 
 NODE_NAME = "node"
 RELEASES_NAME = "releases"
@@ -36,9 +37,11 @@ LEAST_FREE_BYTES = 16 << 20
 def get_lasting_site_dir() -> Path:
     """The default folder of `drlctl init`.
 
-    It is $DRLCTL_SITE, or else `site` beside the folder of the user's models.
+    It is $DRLCTL_SITE, or else `site` in `get_data_dir`.
     """
-    return Path(os.environ.get("DRLCTL_SITE") or get_models_dir().with_name("site"))
+    return Path(
+        os.environ.get("DRLCTL_SITE") or find_unmoved_dir("site") or get_data_dir() / "site"
+    )
 
 
 def get_temporary_site_dir() -> Path:

@@ -14,7 +14,10 @@ models/SHA256            a copy of each released model's folder, by the hash of 
 
 from __future__ import annotations
 
+import errno
 import hashlib
+import os
+import re
 import shutil
 import sys
 from collections.abc import Iterator, Sequence
@@ -56,10 +59,12 @@ from drlctl.runtime.keys.identity import OwnKey
 from drlctl.runtime.keys.keyring import Keyring, has_key
 from drlctl.runtime.messages import RolloutView
 from drlctl.runtime.storage.files import (
+    copy_files,
     encode_json,
     get_spare_path,
     hold_lock,
     read_with_spare,
+    write_json,
     write_with_spare,
 )
 from drlctl.runtime.storage.newer_data import UPGRADE
@@ -71,6 +76,10 @@ NUM_KEPT = 5
 
 As many releases that were in use are kept too.
 """
+RESERVE_BYTES = 1 << 20
+"""Room that a new model must leave on the disk, so that a rollback or a limit can be saved."""
+_RELEASE_FILE = re.compile(r"[0-9]+\.(json|spare)")
+_SHA256 = "[0-9a-f]" * 64
 
 RolloutMode = Literal["trial", "direct", "back"]
 """How a release comes into use: after a canary, as soon as the nodes hold it, or as a rollback."""
@@ -87,6 +96,8 @@ class Order(msgspec.Struct, frozen=True, kw_only=True):
     number: int
     """The number of the release."""
     mode: RolloutMode
+    base: int = 0
+    """The number of the release that the operator meant to change; 0 for none."""
 
 
 class RolloutState(msgspec.Struct, frozen=True, kw_only=True):
@@ -122,13 +133,10 @@ class ReleaseFolder:
 
     def numbers(self) -> list[int]:
         """The numbers of all releases, the newest last."""
-        return sorted(
-            {
-                int(path.stem)
-                for path in self.path.glob("*.*")
-                if path.stem.isascii() and path.stem.isdigit()
-            }
-        )
+        return sorted({int(path.stem) for path in self._list_release_files()})
+
+    def _list_release_files(self) -> list[Path]:
+        return [path for path in self.path.glob("*.*") if _RELEASE_FILE.fullmatch(path.name)]
 
     def read(self, number: int, signers: frozenset[str] | None = None) -> StoredRelease:
         """A release.
@@ -270,14 +278,34 @@ class ReleaseFolder:
     def hold_lock(self) -> Iterator[None]:
         """Let no other process add or remove releases during the block.
 
-        Raises NotStored in place of OSError.
+        If the block fails, the files and releases that it has added are removed. Raises NotStored
+        in place of OSError.
         """
         try:
             self.path.mkdir(parents=True, exist_ok=True)
             with hold_lock(self.path / ".lock"):
-                yield
+                self._remove_unused()  # a killed command may have left files behind
+                with self._undo_on_error():
+                    yield
+                self._remove_old()
         except OSError as exc:
-            raise NotStored(f"cannot write to {self.path.parent}: {exc.strerror}") from exc
+            raise NotStored(f"cannot write to {self.path.parent}: {exc.strerror or exc}") from exc
+
+    @contextmanager
+    def _undo_on_error(self) -> Iterator[None]:
+        before = {*self._list_release_files(), *self._list_contents()}
+        last_order = self.read_last_order()
+        try:
+            yield
+        except BaseException:
+            if self.read_last_order() == last_order:  # or else the controller needs the files
+                for path in {*self._list_release_files(), *self._list_contents()} - before:
+                    _remove(path)
+            raise
+
+    def _list_contents(self) -> list[Path]:
+        """The files of all releases, and the copies of their models' folders."""
+        return [*self._files.glob(_SHA256), *self._models.glob(_SHA256)]
 
     def add_model(self, model_dir: Path) -> ReleasedModel:
         """Copy the files of a built model, within `hold_lock`.
@@ -285,6 +313,7 @@ class ReleaseFolder:
         Raises UnknownModel and NotStored.
         """
         manifest = load_manifest(model_dir)
+        free_bytes = shutil.disk_usage(self.path).free
         for file in list_stored_files(manifest):
             if self.store.read(file.sha256) is None:
                 self.store.keep(file.sha256, read_stored(model_dir, file))
@@ -292,7 +321,10 @@ class ReleaseFolder:
         released = ReleasedModel(model=manifest.model, version=manifest.version, manifest=file)
         copy = self.get_model_dir(released)
         if copy.resolve() != model_dir.resolve():
-            shutil.copytree(model_dir, copy, copy_function=shutil.copyfile, dirs_exist_ok=True)
+            copy_files(model_dir, copy)
+
+        if shutil.disk_usage(self.path).free < RESERVE_BYTES <= free_bytes:
+            raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
         return released
 
     def add_policy(self, policy: ModelPolicy) -> ReleasedPolicy:
@@ -313,17 +345,18 @@ class ReleaseFolder:
         data = write_release(release, key)
         stored = StoredRelease(release, self._keep("release", data))
         write_with_spare(self.path / f"{release.number}.json", data)
-        # Nothing is removed while it is unknown what is needed.
-        with suppress(InvalidRelease, UnknownModel):
-            self._remove_old()
         return stored
 
-    def order(self, number: int, mode: RolloutMode) -> Order:
+    def order(self, number: int, mode: RolloutMode, base: int = 0) -> Order:
         """Tell the controller to bring a release into use, within `hold_lock`."""
-        order = Order(
-            id=max(self.read_last_order().id, self.state().order_id) + 1, number=number, mode=mode
-        )
-        write_with_spare(self.path / "order.json", encode_json(order))
+        order_id = max(self.read_last_order().id, self.state().order_id) + 1
+        order = Order(id=order_id, number=number, mode=mode, base=base)
+        path = self.path / "order.json"
+        write_json(path, order)
+        try:
+            write_json(get_spare_path(path), order)
+        except OSError:  # the order stands, and a copy of the one before would mislead
+            get_spare_path(path).unlink(missing_ok=True)
         return order
 
     def save(self, state: RolloutState) -> None:
@@ -337,32 +370,46 @@ class ReleaseFolder:
         return file
 
     def _remove_old(self) -> None:
+        """Remove the releases to which no order or rollback leads, except for the newest ones."""
         state = self.state()
-        numbers = self.numbers()
         kept = {
-            *numbers[-NUM_KEPT:],
+            *self.numbers()[-NUM_KEPT:],
             *state.earlier,
             state.view.present,
             state.view.candidate,
             self.read_last_order().number,
         }
+        for path in self._list_release_files():
+            if int(path.stem) not in kept:
+                _remove(path)
+        self._remove_unused()
+
+    def _remove_unused(self) -> None:
+        """Remove the files that no release names."""
         needed: set[str] = set()
-        for release, file in self.read_intact(sorted(kept)):
-            models = [
-                one
-                for model in release.models
-                for one in (model.manifest, *list_stored_files(self.manifest(model)))
-            ]
-            needed.update(one.sha256 for one in (file, *release.policy_files, *models))
+        try:
+            for release, file in map(self.read, self.numbers()):
+                models = [
+                    one
+                    for model in release.models
+                    for one in (model.manifest, *list_stored_files(self.manifest(model)))
+                ]
+                needed.update(one.sha256 for one in (file, *release.policy_files, *models))
+        except (InvalidRelease, UnknownModel):  # it is unknown what is needed
+            return
 
-        for number in set(numbers) - kept:
-            for path in self.path.glob(f"{number}.*"):
-                path.unlink()
-
-        for path in self._files.glob("[0-9a-f]" * 64):
+        for path in self._list_contents():
             if path.name not in needed:
-                path.unlink()
-                shutil.rmtree(self._models / path.name, ignore_errors=True)
+                _remove(path)
+
+
+def _remove(path: Path) -> None:
+    """Remove a file or a folder. One that stays is tried again with the next release."""
+    with suppress(OSError):
+        if path.is_dir():
+            shutil.rmtree(path)
+        else:
+            path.unlink()
 
 
 def read_site_key(site: Path) -> OwnKey:
@@ -398,7 +445,9 @@ def order_rollback(site: Path) -> tuple[Release, Order]:
             raise InvalidRelease(
                 f"no release is left that was in use before release {folder.find_present()}"
             )
-        return folder.read(number).release, folder.order(number, "back")
+        return folder.read(number).release, folder.order(
+            number, "back", coming or state.view.present
+        )
 
 
 def _describe_file(name: str, data: bytes) -> StoredFile:

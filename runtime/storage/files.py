@@ -210,6 +210,13 @@ def write_if_changed(path: Path, data: bytes) -> None:
     write_atomically(path, data)
 
 
+def copy_files(source: Path, target: Path) -> None:
+    """Copy the files below a folder, each with `write_if_changed`. Raises OSError."""
+    for path in source.rglob("*"):
+        if path.is_file():
+            write_if_changed(target / path.relative_to(source), path.read_bytes())
+
+
 def write_with_spare(path: Path, data: bytes) -> None:
     """Write a file and its second copy. Raises OSError."""
     write_if_changed(path, data)
@@ -247,27 +254,52 @@ def get_cache_dir() -> Path:
 def get_machine_dir() -> Path:
     """The folder of a machine or person that has joined a site.
 
-    It is $DRLCTL_MACHINE, or else `machine` beside the folder of the user's models.
+    It is $DRLCTL_MACHINE, or else `machine` in `get_data_dir`.
     """
-    return Path(os.environ.get("DRLCTL_MACHINE") or get_models_dir().with_name("machine"))
+    return Path(
+        os.environ.get("DRLCTL_MACHINE")
+        or find_unmoved_dir("machine")
+        or get_data_dir() / "machine"
+    )
 
 
 def get_models_dir(cache: Path | None = None) -> Path:
     """The folder of the user's own models.
 
-    It is $DRLCTL_MODELS, or else $XDG_DATA_HOME/drlctl/models, or else
-    ~/.local/share/drlctl/models. But it is `models` in the cache if `cache` is given, if only
-    $DRLCTL_CACHE is set, and for users without a home folder.
+    It is $DRLCTL_MODELS, or else `models` in `get_data_dir`. With `cache`, it is `models` there.
     """
     if cache is not None:
         return cache / "models"
-    if explicit := os.environ.get("DRLCTL_MODELS"):
-        return Path(explicit)
+    return Path(os.environ.get("DRLCTL_MODELS") or get_data_dir() / "models")
+
+
+def get_data_dir() -> Path:
+    """The folder that has the user's models, site and machine by default.
+
+    It is $XDG_DATA_HOME/drlctl, or else ~/.local/share/drlctl. But it is the cache if $DRLCTL_CACHE
+    is set, and for users without a home folder.
+    """
     if os.environ.get("DRLCTL_CACHE"):
-        own = None
-    else:
-        own = get_user_dir("XDG_DATA_HOME", "~/.local/share")
-    return (own or get_cache_dir()) / "models"
+        return get_cache_dir()
+    return get_user_dir("XDG_DATA_HOME", "~/.local/share") or get_cache_dir()
+
+
+def find_unmoved_dir(name: str) -> Path | None:
+    """The user's `site` or `machine` beside $DRLCTL_MODELS, where version 0.4.0 has stored them.
+
+    None if there is none, or once it is in `get_data_dir` (drlctl/operate/relocation.py).
+    """
+    models = os.environ.get("DRLCTL_MODELS")
+    if not models:
+        return None
+
+    folder = Path(models).parent / name
+    has_state = any(os.path.exists(folder / mark) for mark in ("keys/own.key", "first-boot.json"))
+    if not has_state or get_user_id() not in (None, folder.stat().st_uid):
+        return None
+    if folder.resolve() == (get_data_dir() / name).resolve():
+        return None
+    return folder
 
 
 def get_log_dir() -> Path:
