@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import shutil
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated
 
@@ -30,8 +29,8 @@ def command(
         typer.Option(
             "--uninstall",
             help=(
-                "Also delete the systemd services and the folders, with their keys and releases."
-                " The models that you have added are kept."
+                "Also delete the systemd services, and the keys, releases and other files that"
+                " drlctl has made in the folders. Your own files and models are kept."
             ),
         ),
     ] = False,
@@ -51,11 +50,13 @@ def command(
     require_posix()
     given = [folder] if folder else [get_lasting_site_dir(), get_machine_dir()]
     folders = [each.absolute() for each in given]
-    units = [unit for each in folders for unit in _list_services(each)]
+    # A service may know a folder by the target of its link.
+    names = dict.fromkeys([*folders, *(each.resolve() for each in folders)])
+    units = [unit for each in names for unit in _list_services(each)]
     to_delete = list(filter(_has_state, folders)) if uninstall else []
     if to_delete and not yes:
         listed = " and ".join(map(str, to_delete))
-        typer.confirm(f"Delete {listed}, with all keys and releases?", abort=True)
+        typer.confirm(f"Delete all keys and releases in {listed}?", abort=True)
 
     for unit in units:
         systemd_units.disable(unit)
@@ -70,12 +71,10 @@ def command(
 
 def _list_services(folder: Path) -> list[Unit]:
     """The installed units of a site or a machine, nodes first."""
-    from drlctl.operate.services import make_controller_unit, make_node_unit
+    from drlctl.operate.services import list_units
     from drlctl.operate.systemd_units import is_installed
-    from drlctl.site.folder import NODE_NAME
 
-    units = make_node_unit(folder), make_node_unit(folder / NODE_NAME), make_controller_unit(folder)
-    return list(filter(is_installed, units))
+    return list(filter(is_installed, list_units(folder)))
 
 
 def _has_state(folder: Path) -> bool:
@@ -111,8 +110,9 @@ def _stop_commands(folder: Path) -> int:
 
 
 def _uninstall(units: list[Unit], folders: list[Path]) -> None:
-    """Delete stopped services, and the folders of sites and machines."""
+    """Delete stopped services, and drlctl's files in the folders of sites and machines."""
     from drlctl.operate import systemd_units
+    from drlctl.site.inventory import delete_own_files
     from drlctl.site.members import has_members
 
     for unit in units:
@@ -121,8 +121,11 @@ def _uninstall(units: list[Unit], folders: list[Path]) -> None:
 
     includes_controller = any(map(has_members, folders))
     for folder in folders:
-        shutil.rmtree(folder.resolve())
-        print_text(f"deleted {folder}")
+        delete_own_files(folder)
+        if folder.exists():
+            print_text(f"deleted drlctl's files in {folder}; the folder and its other files stay")
+        else:
+            print_text(f"deleted {folder}")
     if folders and not includes_controller:
         print_text(
             "To remove this machine from its site, run `drlctl token revoke --member NAME` on the"

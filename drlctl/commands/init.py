@@ -38,7 +38,7 @@ from drlctl.console.completion import complete_target
 from drlctl.console.output import ProgressLine, note, print_text
 
 if TYPE_CHECKING:
-    from drlctl.operate.founding import Change
+    from drlctl.operate.founding import InitArguments
     from drlctl.operate.services import Unit
     from drlctl.runtime.inference.providers import BackendConfig
     from drlctl.runtime.messages import Tier
@@ -119,9 +119,11 @@ def command(
 
     It prints the command with which other machines join, and runs until Ctrl-C or `drlctl down`.
     The site and these options are stored in one folder. So `drlctl init` alone restarts the site,
-    even from a copy of that folder on another host.
+    even from a copy of that folder on another host. Repeating the command changes nothing, and
+    undoes no release. Of a changed command, only the changed settings and samples are released.
     """
     from drlctl.operate import services
+    from drlctl.operate.relocation import move_to_data_dir
     from drlctl.runtime.errors import SystemFailure
     from drlctl.runtime.host.logs import configure
     from drlctl.runtime.host.platforms import require_posix
@@ -152,6 +154,8 @@ def command(
     ]
     servers = read_backend(backend, backend_token, backend_ca)
     allowed = read_policies(policies)
+    if site is None:
+        move_to_data_dir("site")
     folder = (site or get_lasting_site_dir()).absolute()
     _check_can_start(folder, as_service=service)
     node = services.make_node_unit(folder / NODE_NAME)
@@ -163,8 +167,8 @@ def command(
         from drlctl.site.machine import choose_machine_name
 
         own_name = choose_machine_name(name)
-        change = prepare_change(folder, founding.read_change(models, settings), samples)
-        _write_site(folder, change, bundle, listen=listen, http=http, hosts=address)
+        given = founding.InitArguments(founding.read_change(models, settings), samples, bundle)
+        _write_site(folder, given, listen=listen, http=http, hosts=address)
 
         options = _make_node_options(node_listen, node_http, provider, servers, allowed)
         units.append(services.make_controller_unit(folder))
@@ -203,31 +207,33 @@ def _check_can_start(folder: Path, *, as_service: bool) -> None:
 
 def _write_site(
     folder: Path,
-    change: Change,
-    bundle: Path | None,
+    given: InitArguments,
     *,
     listen: str,
     http: str,
     hosts: list[str] | None,
 ) -> None:
-    """Create or update the site's folder, and make a release if the arguments call for one.
+    """Create or update the site's folder, and make a release if new arguments call for one.
 
     Args:
         folder: The site's folder.
-        change: The models, the scenario and the settings.
-        bundle: The trained policy to release.
+        given: The models, the scenario, the settings, the samples and the trained policy.
         listen: The controller's address for its nodes.
         http: The HOST:PORT of the dashboard.
         hosts: The names or addresses under which other machines reach this one.
     """
     from drlctl.operate import founding
+    from drlctl.operate.init_record import save_init_record
 
+    new, record = founding.leave_out_repeated(folder, given, note)
+    change = prepare_change(folder, new.change, new.samples)
     with ProgressLine() as progress:
-        release = founding.plan_release(folder, change, bundle, progress, note)
+        release = founding.plan_release(folder, change, new.bundle, progress, note)
 
     founding.prepare_site(folder, listen, http, hosts or ())
     if release is not None:
         release()
+    save_init_record(folder, record)
 
 
 def _make_node_options(

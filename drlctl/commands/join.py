@@ -133,6 +133,7 @@ def command(
     """
     import_for_good("drlctl.operate.joined_node")
     from drlctl.operate import services
+    from drlctl.operate.relocation import move_to_data_dir
     from drlctl.runtime.host.logs import configure
     from drlctl.runtime.storage.files import get_machine_dir
     from drlctl.site.first_boot import FirstBoot
@@ -140,6 +141,8 @@ def command(
 
     configure()
     servers = read_backend(backend, backend_token, backend_ca)
+    if folder is None:
+        move_to_data_dir("machine")
     folder = (folder or get_machine_dir()).absolute()
     for host in filter(None, (controller, address)):
         check_host(host)

@@ -1,9 +1,10 @@
 """Setting up the first machine of a site: its folder, its node and its tokens.
 
-`drlctl init` calls `read_change` and `plan_release` to check its arguments, and `prepare_site` to
-make the folder and the keys. It then publishes the planned release, adds its own node with
-`prepare_node`, and gets tokens for other machines from `issue_token`. The controller's own process
-is the hidden command `drlctl serve`, which calls `prepare_controller` if it has options.
+`drlctl init` calls `read_change`, `leave_out_repeated` and `plan_release` to check its arguments,
+and `prepare_site` to make the folder and the keys. It then publishes the planned release, adds its
+own node with `prepare_node`, and gets tokens for other machines from `issue_token`. The
+controller's own process is the hidden command `drlctl serve`, which calls `prepare_controller` if
+it has options.
 """
 
 from __future__ import annotations
@@ -14,10 +15,20 @@ from functools import partial
 from pathlib import Path
 from typing import NamedTuple
 
+from msgspec.structs import replace
+
 from drlctl.agents.learned.bundle import find_outdated, load_bundle, read_bundle
 from drlctl.console.output import ProgressLine, note
 from drlctl.envs.scenario import Scenario, list_shipped_scenarios, load_scenario
 from drlctl.http_server.server import parse_host_port
+from drlctl.operate.init_record import (
+    InitHistory,
+    InitRecord,
+    has_setting,
+    name_key,
+    read_init_record,
+    save_init_record,
+)
 from drlctl.operate.joined_node import make_node_config
 from drlctl.operate.publishing import change_site_config, publish, serves_network
 from drlctl.policy.model_policy import ModelPolicy
@@ -39,6 +50,7 @@ from drlctl.runtime.transport.sockets import (
     parse_port,
 )
 from drlctl.site.folder import NODE_NAME, is_served
+from drlctl.site.inventory import check_no_clash
 from drlctl.site.machine import (
     Machine,
     NodeOptions,
@@ -84,6 +96,14 @@ class Change(NamedTuple):
     """Whether the models have just been given --samples."""
 
 
+class InitArguments(NamedTuple):
+    """The arguments of `init` that go into a release."""
+
+    change: Change
+    samples: str
+    bundle: Path | None
+
+
 def read_change(arguments: Sequence[str] | None, settings: Sequence[str]) -> Change:
     """Split the arguments into a scenario and models.
 
@@ -105,6 +125,47 @@ def read_change(arguments: Sequence[str] | None, settings: Sequence[str]) -> Cha
     return Change(list(arguments), None, list(settings))
 
 
+def leave_out_repeated(
+    folder: Path, given: InitArguments, tell: Callable[[str], None]
+) -> tuple[InitArguments, InitRecord]:
+    """The arguments of `init` that the site has not had before, and the record with all of them.
+
+    Raises InvalidConfig and InvalidRelease.
+    """
+    change, samples, bundle = given
+    scenario_text = ""
+    if change.scenario is not None:
+        scenario_text = change_site_config("", change.scenario, change.settings)
+    now = InitRecord(
+        models=(*change.models, samples) if change.models or samples else (),
+        scenario=scenario_text,
+        bundle=str(bundle or ""),
+        settings={name_key(setting): setting for setting in change.settings},
+    )
+    site_config = read_site_config(folder)
+    if not site_config:
+        return given, now
+
+    record = read_init_record(folder)
+    history = InitHistory(folder, record)
+    if history.has_had("models", now):
+        change = change._replace(models=[])
+        samples = ""
+    if history.has_had("bundle", now):
+        bundle = None
+
+    repeated = list(filter(history.has_had_setting, change.settings))
+    if change.scenario is None or history.has_had("scenario", now):
+        new_settings = [setting for setting in change.settings if setting not in repeated]
+        change = change._replace(scenario=None, settings=new_settings)
+        if ignored := [setting for setting in repeated if not has_setting(site_config, setting)]:
+            tell(
+                f"the site keeps its released settings in place of {', '.join(ignored)}; `drlctl"
+                " release` changes them"
+            )
+    return InitArguments(change, samples, bundle), record.add(now)
+
+
 def plan_release(
     folder: Path,
     change: Change,
@@ -116,8 +177,8 @@ def plan_release(
 
     Returns the call that publishes it; None if nothing changes.
 
-    A scenario never replaces the configuration of a site that exists, because a container repeats
-    its first command at each start.
+    A site that exists takes only settings and samples. init_record.py leaves out those that it has
+    had before.
     Raises InvalidInput, InvalidConfig, InvalidBundle and UnknownModel.
     """
     before = read_site_config(folder)
@@ -239,6 +300,7 @@ def prepare_site(folder: Path, listen: str = "", http: str = "", hosts: Sequence
             raise InvalidConfig(
                 f"{folder} has lost the controller's key, keys/own.key: restore it from a backup"
             )
+        check_no_clash(folder)
         make_keys(folder / "keys")
     if not has_members(folder):
         if ReleaseFolder(folder).state().view.num_nodes:
@@ -286,12 +348,16 @@ def prepare_controller(
             model_dirs.append(ensure_trained_model(model, progress))
 
     prepare_site(folder, listen, http, hosts)
-    if model_dirs or released[model].digest != policy.digest:
+    # A service repeats its command at each start, which must not undo later releases.
+    record = read_init_record(folder)
+    is_repeated = record.bundle == policy.digest or _is_released(folder, bundle)
+    if not is_repeated:
         release, _ = publish(folder, model_dirs, [policy], "direct", tell=note)
         note(
             f"release {release.number}: {release.label}",
             "`drlctl token new TIER` prints the line with which a machine joins",
         )
+    save_init_record(folder, replace(record, bundle=policy.digest))
 
 
 def _is_released_and_outdated(folder: Path, bundle: Path) -> bool:

@@ -57,6 +57,15 @@ def make_node_unit(folder: Path) -> Unit:
     return Unit("node", ["join", "--folder", str(folder)], folder)
 
 
+def list_units(folder: Path) -> list[Unit]:
+    """The units that the folder of a site or a machine can have, nodes first."""
+    return [
+        make_node_unit(folder),
+        make_node_unit(folder / NODE_NAME),
+        make_controller_unit(folder),
+    ]
+
+
 def start_unit(unit: Unit, logs: Path | None = None, *, waits: bool = True) -> Process:
     """Run a unit as a child process, without systemd.
 

@@ -11,11 +11,16 @@ from typer.testing import CliRunner
 
 from drlctl.cli import app
 from drlctl.operate import systemd_units
-from drlctl.operate.founding import prepare_site
+from drlctl.operate.founding import prepare_node, prepare_site
+from drlctl.operate.publishing import publish
 from drlctl.operate.services import make_controller_unit, make_node_unit
 from drlctl.operate.stopping import PID_NAME, stop_command
+from drlctl.runtime.errors import InvalidConfig
 from drlctl.site.folder import RELEASES_NAME, occupy
-from tests.support.live.sites import invoke_cli
+from drlctl.site.machine import NodeOptions
+from drlctl.site.releases import NUM_KEPT
+from tests.support.live.own_models import add_net
+from tests.support.live.sites import NO_IMAGE_CODECS, invoke_cli
 
 pytestmark = pytest.mark.slow
 
@@ -85,6 +90,51 @@ def test_neither_a_running_site_nor_another_folder_is_deleted(tmp_path: Path) ->
         done = invoke_cli("down", tmp_path / "site", "--uninstall", "--yes")
     assert "still using" in done.stderr
     assert (tmp_path / "site" / "keys").exists()
+
+
+OWN_FILES = (
+    "net.onnx",
+    "photos/red/1.jpg",
+    "models/mine.onnx",
+    "files/notes.txt",
+    "keys/id_ed25519",
+    "releases/2026.pdf",
+    "jobs/first/model.safetensors",
+    "cache/features.npy",
+    "node/index.js",
+)
+
+
+@pytest.mark.usefixtures("empty_host")
+def test_uninstalling_deletes_all_files_of_drlctl_and_none_of_the_user(tmp_path: Path) -> None:
+    project = tmp_path / "project"
+    for name in OWN_FILES:
+        (project / name).parent.mkdir(parents=True, exist_ok=True)
+        (project / name).write_text(name)
+    (project / "empty").mkdir()
+    (project / "link").symlink_to(tmp_path)
+    before = set(project.rglob("*"))
+
+    prepare_site(project)
+    prepare_node(project, "hub", "edge", NodeOptions())
+    publish(project, [add_net()], settings=[NO_IMAGE_CODECS])
+    for number in range(NUM_KEPT + 1):  # old releases are removed
+        publish(project, settings=[f"site.max_drift={3 + number}"])
+    (project / "releases" / ".order.json.k3_x9a0b").touch()
+    done = invoke_cli("down", project, "--uninstall", "--yes")
+
+    assert "its other files stay" in " ".join(done.stdout.split())
+    assert set(project.rglob("*")) == before
+    assert [(project / name).read_text() for name in OWN_FILES] == list(OWN_FILES)
+
+
+@pytest.mark.parametrize("name", ["pid", "init.json", "releases/1.json"])
+def test_a_new_site_overwrites_no_file(name: str, tmp_path: Path) -> None:
+    (tmp_path / name).parent.mkdir(exist_ok=True)
+    (tmp_path / name).write_text("mine")
+    with pytest.raises(InvalidConfig, match="would overwrite"):
+        prepare_site(tmp_path)
+    assert [path for path in tmp_path.rglob("*") if path.is_file()] == [tmp_path / name]
 
 
 def test_a_second_init_leaves_a_running_site_alone(tmp_path: Path) -> None:
