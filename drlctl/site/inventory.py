@@ -34,6 +34,7 @@ _OWN_FILE = re.compile(
           | [^/]+\.(half|examples)\.safetensors
         )
       | cache/ (datasets/[^/]+-[0-9a-f]{{16}}\.npz | measurements/[0-9a-f]+\.msgpack)
+      | cache/tensorrt/{_HASH}/.+
       | up/ (pid | site/.+)
     )""",
     re.VERBOSE | re.DOTALL,
