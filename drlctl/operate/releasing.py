@@ -107,7 +107,7 @@ def follow(site: Path, order: Order, tell: Callable[[str], None]) -> RolloutEnd:
     while True:
         state = folder.state()
         now_s = time.monotonic()
-        followed = _find_heir(folder, order, state) or order
+        followed = _find_heir(folder, order, state)
         if state.order_id >= order.id and state.view.present == followed.number:
             in_use_at_s = in_use_at_s or now_s
             most_nodes = max(most_nodes, state.view.num_nodes)
@@ -127,15 +127,18 @@ def follow(site: Path, order: Order, tell: Callable[[str], None]) -> RolloutEnd:
         time.sleep(LOOK_S)
 
 
-def _find_heir(folder: ReleaseFolder, order: Order, state: RolloutState) -> Order | None:
-    """The later order whose release has all changes of this one, and is in use or on its way."""
+def _find_heir(folder: ReleaseFolder, order: Order, state: RolloutState) -> Order:
+    """The order for a later release that has all of its changes, and is in use or on its way.
+
+    Without such a release, it is the order itself.
+    """
     view = state.view
     if state.order_id <= order.id or view.present == order.number:
-        return None
+        return order
     for number in (view.present, view.candidate):
         if number > order.number and _list_lost(folder, order, number) == []:
             return replace(order, number=number)
-    return None
+    return order
 
 
 def _list_lost(folder: ReleaseFolder, order: Order, number: int) -> list[str] | None:
