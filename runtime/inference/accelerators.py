@@ -32,6 +32,12 @@ PROBE = bytes.fromhex(
 """An ONNX file that sums x[1, 1, 2, 2] with a convolution, for which CUDA needs cuDNN too."""
 CUDA_REASON = re.compile(r"\b(?:CUDA|CUDNN|CUBLAS) failure \w+: [^;]*[^; ]")
 """The part of an error that says what has happened. Source: cuda_call.cc in ONNX Runtime."""
+NO_MEMORY = re.compile(
+    "Available memory of|Failed to allocate|bad_alloc|out of memory|ALLOC_FAILED"
+)
+"""ONNX Runtime reports a failed allocation only in the text of an error."""
+SOURCE_LINE = re.compile(r"^\S+\.cc:\d+ [^(]*\([^)]*\) ")
+"""The file and function with which ONNX Runtime's other errors begin."""
 
 
 class MissingProvider(SystemFailure):
@@ -79,11 +85,19 @@ def find_start_error(provider: str) -> str:
     return ""
 
 
+def needs_new_process(start_error: str) -> bool:
+    """Whether a result of `find_start_error` may last as long as the process.
+
+    Full memory does not, and a new process would have no more of it.
+    """
+    return bool(start_error) and not NO_MEMORY.search(start_error)
+
+
 def shorten_error(error: Exception) -> str:
-    """The text of an error on one line, without the C++ source lines that precede CUDA's reason."""
+    """The text of an error on one line, without the C++ declarations around its reason."""
     text = " ".join(str(error).split())
     reason = CUDA_REASON.search(text)
-    return reason[0] if reason else text
+    return reason[0] if reason else SOURCE_LINE.sub("", text)
 
 
 def create_session(

@@ -20,7 +20,6 @@ one request, and achieve 0.75 of the throughput.
 from __future__ import annotations
 
 import math
-import re
 import threading
 from collections.abc import Sequence
 from contextlib import suppress
@@ -54,7 +53,7 @@ from drlctl.runtime.errors import (
     describe_unknown_name,
 )
 from drlctl.runtime.host.limits import return_free_memory
-from drlctl.runtime.inference.accelerators import is_installed, list_accelerators
+from drlctl.runtime.inference.accelerators import NO_MEMORY, is_installed, list_accelerators
 from drlctl.runtime.inference.backend import BackendSession
 from drlctl.runtime.inference.batching import stack, unstack
 from drlctl.runtime.inference.deviation import TOLERANCE, measure_deviation
@@ -82,10 +81,6 @@ if TYPE_CHECKING:
 
 LARGE_FACTOR = 4
 """A session frees its spare memory after a request with this many times the typical values."""
-NO_MEMORY = re.compile(
-    "Available memory of|Failed to allocate|bad_alloc|out of memory|ALLOC_FAILED"
-)
-"""ONNX Runtime reports a failed allocation only in the text of an error."""
 THREADED_FROM_S = 3e-3
 """The reference time below which a variant always has one thread.
 
@@ -236,11 +231,14 @@ class Engine:
             return max(reasons)
 
         order = self._providers.get(self.best_variant or "", (CPU,))
-        for provider, error in self._missing.copy().items():
-            return f"{order[0]} computes in place of {provider}: {error}"
-        for provider, error in self._wrong.copy().items():
-            return f"{provider} is left out: {error}"
-        return ""
+        reasons = [
+            f"{order[0]} computes in place of {provider}: {error}"
+            for provider, error in self._missing.copy().items()
+        ]
+        reasons += [
+            f"{provider} is left out: {error}" for provider, error in self._wrong.copy().items()
+        ]
+        return "; ".join(reasons)
 
     @property
     def has_fallen_back(self) -> bool:

@@ -33,9 +33,11 @@ from drlctl.runtime.host.limits import read_free_memory_bytes
 from drlctl.runtime.inference import tensorrt_cache
 from drlctl.runtime.inference.accelerators import (
     FATAL,
-    MissingProvider,
     create_session,
+    find_start_error,
+    needs_new_process,
     shorten_error,
+    silence_errors,
     try_accelerators,
 )
 from drlctl.runtime.inference.precision import agree, has_full_precision
@@ -175,8 +177,9 @@ class ProviderSession:
                 log.warning(
                     "%s: cannot use the execution provider %s: %s", graph.name, provider, exc
                 )
-                if isinstance(exc, MissingProvider):
-                    self.missing[provider] = str(exc)
+                # ONNX Runtime has no error of its own for a missing driver or library.
+                if needs_new_process(error := find_start_error(provider)):
+                    self.missing[provider] = error
                 else:
                     self._add_failure(provider, exc)
         self.input_names = [value.name for value in self.session.get_inputs()]
@@ -197,7 +200,8 @@ class ProviderSession:
         """Return to a provider that has failed, if it loads and computes as the CPU does."""
         for index, provider in enumerate(self.retried.copy()):
             try:
-                session = open_session(self._graph, provider)
+                with silence_errors():
+                    session = open_session(self._graph, provider)
             except WrongProvider as exc:
                 self.retried.remove(provider)
                 self._add_failure(provider, exc)
@@ -415,7 +419,7 @@ def rank_providers(graph: Graph) -> Ranking:
     then reports it and tries it again, because its memory may be full only for now.
     """
     errors = try_accelerators()
-    missing = {provider: error for provider, error in errors.items() if error}
+    missing = {provider: error for provider, error in errors.items() if needs_new_process(error)}
     wrong: dict[str, str] = {}
     failed: list[str] = []
     times_s: dict[str, float] = {}

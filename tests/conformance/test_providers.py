@@ -140,8 +140,8 @@ def test_a_provider_that_works_again_returns(
     fail: Callable[[str], None],
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    """It fails while it loads, and later during a request."""
     engine = Engine(digits_model, providers=(provider,))
+    engine.load("fp32", 0, 7, 2)
     for _ in range(2):
         fail(provider)
         engine.run("fp32", 0, 7, 2, [images[0]])

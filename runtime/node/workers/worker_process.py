@@ -35,8 +35,12 @@ from drlctl.runtime.host.limits import (
     read_peak_memory_bytes,
     return_free_memory,
 )
-from drlctl.runtime.inference.accelerators import find_start_error, silence_errors
-from drlctl.runtime.inference.engine import NO_MEMORY, Engine, make_random_inputs
+from drlctl.runtime.inference.accelerators import (
+    find_start_error,
+    needs_new_process,
+    silence_errors,
+)
+from drlctl.runtime.inference.engine import Engine, make_random_inputs
 from drlctl.runtime.inference.sessions import Cancellation, RunCancelled
 from drlctl.runtime.media.images import load_formats
 from drlctl.runtime.messages import Status
@@ -344,11 +348,9 @@ class _Worker:
         """
         engines = list(self._engines.values())
         stuck = {provider for engine in engines for provider in engine.list_missing()}
-        for provider in {provider for engine in engines for provider in engine.list_retried()}:
-            error = find_start_error(provider)
-            if error and not NO_MEMORY.search(error):  # a new process would have no more memory
-                stuck.add(provider)
-        return stuck
+        retried = {provider for engine in engines for provider in engine.list_retried()}
+        with silence_errors():
+            return stuck | {each for each in retried if needs_new_process(find_start_error(each))}
 
 
 def _prepare_trial(engine: Engine, variant: str) -> Callable[[], object]:

@@ -113,15 +113,17 @@ def test_a_host_needs_only_one_device_of_a_provider(
 
 
 @pytest.mark.parametrize("providers", [(), ("cuda",)])
+@pytest.mark.parametrize("fault", ["load_error", "run_error"])
 def test_a_gpu_that_is_full_at_first_is_tried_again(
-    gpu: StandInGpu, models: dict[str, Path], providers: tuple[str, ...]
+    gpu: StandInGpu, models: dict[str, Path], providers: tuple[str, ...], fault: str
 ) -> None:
-    gpu.change(load_error="CUDA failure 2: out of memory")
+    """That needs no new process, even if the probe does not fit either."""
+    gpu.change(**{fault: "CUDA failure 2: out of memory"})
     engine = Engine(models["float32"], providers)
     assert compute(engine) == "cpu"
     assert engine.fallback == "cpu computes in place of cuda: CUDA failure 2: out of memory"
 
-    gpu.change(load_error="")
+    gpu.change(**{fault: ""})
     engine.check()
     assert (compute(engine), engine.fallback) == ("cuda", "")
 
@@ -161,7 +163,10 @@ def test_cuda_replaces_tensorrt(gpu: StandInGpu, models: dict[str, Path]) -> Non
     gpu.change(has_tensorrt=False)
     engine = Engine(models["float32"], ("tensorrt:1",))
     assert compute(engine) == "cuda:1"
-    assert engine.fallback.startswith("cuda:1 computes in place of tensorrt:1: it cannot start")
+    assert engine.fallback == (
+        "cuda:1 computes in place of tensorrt:1: it cannot start: Please install TensorRT"
+    )
+    assert (engine.list_missing(), engine.list_retried()) == ({"tensorrt:1"}, set())
 
 
 def open_product(weights: np.ndarray) -> None:

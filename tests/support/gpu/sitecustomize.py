@@ -69,8 +69,8 @@ def compile_engine(model: bytes, options: dict[str, str]) -> None:
 def create(session: Any, model: Any, options: Any = None, providers: Any = (), **rest: Any) -> None:
     wanted = dict(each for each in providers if not isinstance(each, str))
     settings = read_settings()
-    if not settings["has_tensorrt"]:
-        wanted.pop(TENSORRT, None)
+    if TENSORRT in wanted and not settings["has_tensorrt"]:
+        raise RuntimeError("/src/state.cc:729 void Register(Options&) Please install TensorRT")
     session.gpu = wanted if wanted and initialise(os.getpid(), os.environ[FOLDER]) else {}
 
     if session.gpu:
