@@ -22,7 +22,6 @@ from drlctl.runtime.errors import DrlctlError
 from drlctl.runtime.host.extras import list_requirements
 from drlctl.runtime.host.limits import count_usable_processors, read_free_memory_bytes
 from drlctl.runtime.host.software import find_version
-from drlctl.runtime.inference.providers import PROVIDERS
 from drlctl.runtime.messages import Ping
 from drlctl.runtime.storage.files import get_cache_dir, get_models_dir
 from drlctl.runtime.transport.frames import from_frames, to_frames
@@ -58,7 +57,7 @@ def examine() -> list[Check]:
     return [
         _check_python(),
         *_check_features(),
-        _check_inference(),
+        *_check_inference(),
         _check_cores(),
         _check_threads(),
         _check_memory(),
@@ -111,28 +110,47 @@ def _check_packages(extra: str) -> Check | None:
     return Check(name=name, verdict="ok", detail=f"can {actions} ({versions})")
 
 
-def _check_inference() -> Check:
-    """Check ONNX Runtime by importing it.
+def _check_inference() -> list[Check]:
+    """Import ONNX Runtime, and start its accelerators.
 
     Several packages contain it, each with other execution providers.
     """
     try:
         import onnxruntime as ort
     except ImportError as exc:
-        return Check(
-            name="inference",
-            verdict="fail",
-            detail=f"cannot import onnxruntime: {exc}",
-            fix="drlctl doctor --install",
-        )
+        detail = f"cannot import onnxruntime: {exc}"
+        return [
+            Check(name="inference", verdict="fail", detail=detail, fix="drlctl doctor --install")
+        ]
 
-    available = ort.get_available_providers()
-    names = [name for name, provider in PROVIDERS.items() if provider.full_name in available]
-    return Check(
-        name="inference",
-        verdict="ok",
-        detail=f"ONNX Runtime {ort.__version__} with the execution providers {', '.join(names)}",
+    from drlctl.runtime.inference.accelerators import (
+        find_start_error,
+        is_installed,
+        try_accelerators,
     )
+
+    errors = try_accelerators()
+    if is_installed("tensorrt"):
+        errors["tensorrt"] = find_start_error("tensorrt")
+    return [
+        Check(name="inference", verdict="ok", detail=f"ONNX Runtime {ort.__version__}"),
+        *(_judge_accelerator(provider, error) for provider, error in errors.items()),
+    ]
+
+
+def _judge_accelerator(provider: str, error: str) -> Check:
+    name = f"provider {provider}"
+    if not error:
+        return Check(name=name, verdict="ok", detail="can compute a convolution")
+    if provider == "tensorrt":  # the package for GPUs always lists it, and lacks its libraries
+        fix = "only `--provider tensorrt` needs it; for that, install NVIDIA's TensorRT"
+        return Check(name=name, verdict="warn", detail=error, fix=fix)
+
+    fix = (
+        "install the driver and libraries for this version of ONNX Runtime, and let this user open"
+        " the device; until then, nodes compute without it"
+    )
+    return Check(name=name, verdict="fail", detail=error, fix=fix)
 
 
 def _check_cores() -> Check:

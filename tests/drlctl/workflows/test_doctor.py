@@ -9,6 +9,7 @@ import pytest
 
 from drlctl.workflows import doctor
 from drlctl.workflows.feature_trials import TRIALS
+from tests.support.gpu import StandInGpu
 
 TOKENIZERS_OF_ANOTHER_KIND = '__version__ = "1.0"'
 PYAV_WITHOUT_READING = """
@@ -60,3 +61,31 @@ def test_an_installed_feature_that_does_not_work_fails(
     [failed] = [check for check in doctor.examine() if check.verdict == "fail"]
     assert problem in failed.detail
     assert f"drlctl doctor --install {extra}".strip() in failed.fix
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("settings", "cuda", "tensorrt"),
+    [
+        ({}, "ok", "ok"),
+        ({"has_tensorrt": False}, "ok", "warn"),
+        ({"has_driver": False}, "fail", "warn"),
+        ({"run_error": "CUDNN failure 1001: CUDNN_STATUS_NOT_INITIALIZED"}, "fail", "warn"),
+    ],
+)
+def test_each_accelerator_is_started(
+    settings: dict[str, object],
+    cuda: str,
+    tensorrt: str,
+    tmp_path: Path,
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr(doctor, "TRIALS", [])
+    gpu = StandInGpu(tmp_path, monkeypatch)
+    gpu.install()
+    gpu.change(**settings)
+
+    checks = {check.name: check for check in doctor.examine()}
+    assert checks["provider cuda"].verdict == cuda
+    assert checks["provider tensorrt"].verdict == tensorrt
+    assert ("cannot start" in checks["provider cuda"].detail) == (cuda == "fail")
