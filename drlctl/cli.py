@@ -151,7 +151,7 @@ def _is_usage(exc: BaseException) -> bool:
 
     It may come from click or from typer's own copy of click.
     """
-    return hasattr(exc, "exit_code") and hasattr(exc, "format_message")
+    return hasattr(exc, "format_message") and hasattr(exc, "show")
 
 
 app = typer.Typer(

@@ -384,3 +384,15 @@ def test_a_reader_that_leaves_is_no_error() -> None:
         assert process.stderr is not None
         process.stdout.close()
         assert process.stderr.read() == ""
+
+
+def test_a_peer_of_another_version_gets_an_error_without_a_traceback(
+    run_here: RunHere, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def resume(*_: object, **__: object) -> None:
+        raise errors.OtherVersion("version 0.4.0", is_older=True)
+
+    monkeypatch.setattr("drlctl.workflows.jobs.fitting.resume", resume)
+    ran = run_here("fit", "--resume", "run", cwd=tmp_path)
+    assert ran.returncode == errors.OtherVersion.exit_code
+    assert ran.stderr.startswith("error: upgrade drlctl on the peer")
