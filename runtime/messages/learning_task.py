@@ -9,6 +9,13 @@ import msgspec
 from drlctl.runtime.config.parsing import Config, NameOrPath
 from drlctl.runtime.messages.common import AtLeastOne, Count, Positive, TensorSpec, Version
 
+TensorRole = Literal["averaged", "constant", "own"]
+"""How a saved tensor without a gradient reaches the nodes.
+
+`averaged`: in each round, with the weights. `constant`: once, with the frozen values. `own`: not at
+all, because each node's factory makes it.
+"""
+
 
 class NetworkSpec(Config, kw_only=True):
     """The network that a job trains."""
@@ -22,10 +29,12 @@ class NetworkSpec(Config, kw_only=True):
     """Keyword arguments of the factory."""
 
 
-class ModelFacts(Config, kw_only=True):
+class ModelFacts(Config, kw_only=True, omit_defaults=True):
     """What nodes need to know to train a model that only the trainer's host has.
 
-    runtime/training/model.py fills it in.
+    runtime/training/model.py fills it in. A node refuses a job with a field that it does not know,
+    and a field with its default is not sent. So an older node takes part in exactly those jobs
+    that it would train as a newer one does.
     """
 
     version: Version
@@ -65,6 +74,18 @@ class ModelFacts(Config, kw_only=True):
     """
     new_classes: list[Count] = []
     """Numbers of the job's classes that the model lacks."""
+    training_outputs: tuple[tuple[Count, bool], ...] = ()
+    """The outputs in training mode that the loss is computed from.
+
+    Each has its place, and whether it has probabilities. Empty: `outputs` and `has_softmax` apply.
+    """
+    lowest_layers: tuple[str, ...] = ()
+    """The layers that `frozen_layers` freezes. Empty: those that the network declares first."""
+    tensor_roles: tuple[tuple[Count, TensorRole], ...] = ()
+    """The tensors that are exceptions to the layout of runtime/training/common/flat.py.
+
+    Each is given by its place in `list_entries` there.
+    """
 
 
 class DataSpec(Config, kw_only=True):

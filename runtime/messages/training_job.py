@@ -93,6 +93,11 @@ def _check_model(job: FitJob) -> None:
             f"`split` needs a network that returns logits, and {job.model!r} returns probabilities:"
             " use `federated`"
         )
+    if job.architecture == "split" and job.facts is not None and job.facts.training_outputs:
+        raise ValueError(
+            f"`split` needs a network that returns logits, and {job.model!r} returns other outputs"
+            " in training mode: use `federated`"
+        )
     if (job.freezes_layers or job.clients_need_base) and job.architecture not in AVERAGED:
         raise ValueError(
             f"{job.architecture!r} has no frozen layers because {NO_TRANSFER[job.architecture]}:"
@@ -477,6 +482,11 @@ class FitJob(Config, kw_only=True):
     def has_strategy(self) -> bool:
         """Whether `aggregator` names a user's class."""
         return ":" in self.aggregator
+
+    @property
+    def moves_all_values(self) -> bool:
+        """Whether the server may change a value that no client has changed, as noise does."""
+        return self.privacy is not None or self.air is not None or self.has_strategy
 
     @property
     def clients_need_base(self) -> bool:

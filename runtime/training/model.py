@@ -8,17 +8,20 @@ of its factory.
 `build_model_job` takes these steps:
 
 1. Load the network with the weights that the model serves.
-2. Run an example, to find the outputs that are logits and the layers (heads) that compute them.
-3. Build the network as a node will, with heads for the job's classes, and copy the served weights
+2. Run it, to find the outputs that serve and the layers (heads) that compute them.
+3. If the job freezes layers, watch a training step to find those that run first.
+4. Build the network as a node will, with heads for the job's classes, and copy the served weights
    into it.
-4. Check that such a copy gives the served predictions, and that a training step works.
-5. Flatten the weights. Record sizes, a digest of the layout and a probe in `ModelFacts`, with which
+5. Watch a training step of that copy, to find the outputs for the loss and the buffers that change.
+6. Flatten the weights. Record sizes, a digest of the layout and a probe in `ModelFacts`, with which
    nodes check their own network.
+7. Check that a node's network gives the served predictions with these weights.
 """
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
+from itertools import chain
 from pathlib import Path
 from typing import NamedTuple
 
@@ -42,8 +45,7 @@ from drlctl.runtime.models.added.spec import HUB_FACTORY
 from drlctl.runtime.models.build import ensure_model
 from drlctl.runtime.models.datasets.sample import examples_of
 from drlctl.runtime.models.folders import TRAINED_NAME
-from drlctl.runtime.models.learn.export import KeywordInputs, name_tensors
-from drlctl.runtime.models.learn.train import compute_loss, set_training_mode
+from drlctl.runtime.models.learn.export import KeywordInputs
 from drlctl.runtime.models.learn.trained_network import load_or_train_network, make_own_network
 from drlctl.runtime.models.learn.transfer import resize_heads
 from drlctl.runtime.models.networks.factories import make_network
@@ -51,15 +53,22 @@ from drlctl.runtime.models.registry import find_spec
 from drlctl.runtime.models.spec.zoo import ZOO, ModelSpec
 from drlctl.runtime.storage.files import write_atomically
 from drlctl.runtime.training.common import flat
-from drlctl.runtime.training.common.minibatches import seed_step_randomness
 from drlctl.runtime.training.common.network import (
     hash_layout,
+    list_frozen_layers,
     load_weights,
     make_job_network,
-    return_logits,
+    make_plain_network,
+    read_logits,
     take_examples,
 )
 from drlctl.runtime.training.common.probe import probe_network
+from drlctl.runtime.training.common.tensor_roles import check_sendable, choose_tensor_roles
+from drlctl.runtime.training.common.watched_pass import WatchedPass
+from drlctl.runtime.training.common.watched_step import WatchedStep
+
+Tell = Callable[[str], None]
+"""Called with each line that the user should read before the job starts."""
 
 
 class ModelJob(NamedTuple):
@@ -70,11 +79,14 @@ class ModelJob(NamedTuple):
     """The first weights float32 [P], and the frozen ones float32 [F]."""
 
 
-def build_model_job(job: FitJob) -> ModelJob:
+def build_model_job(job: FitJob, tell: Tell = lambda _: None) -> ModelJob:
     """Fill in the job's network, preprocessing and weights from `job.model`.
 
     The classes are the model's unless the job names others. With other classes the head is
     initialised anew, but keeps its weights for classes of the same name.
+
+    A job that has been built before keeps the layout of its weights, because its checkpoints are
+    vectors in that layout.
 
     Raises:
         UnknownModel: There is no such model.
@@ -93,64 +105,159 @@ def build_model_job(job: FitJob) -> ModelJob:
     spec = _seed_untrained_model(spec, job)
 
     served = _load_served_network(spec, len(manifest.classes))
-    example = torch.from_numpy(draw_tensor(spec.input, np.random.default_rng(0)))
-    facts, logits = _observe(served, _collect_input_facts(spec, manifest.version), spec, example)
+    rng = np.random.default_rng(0)
+    batch = torch.from_numpy(np.concatenate([draw_tensor(spec.input, rng) for _ in range(2)]))
+    facts = _collect_input_facts(spec, manifest.version)
+    facts, logits = _find_exits(take_examples(served, facts), facts, spec, batch)
+    earlier = job.facts if job.facts and job.facts.version == facts.version else None
+    if earlier is not None:
+        facts = replace(facts, heads=earlier.heads, lowest_layers=earlier.lowest_layers)
+
     known = manifest.classes or tuple(map(str, range(logits.shape[1])))
     classes = job.data.classes or known
-    if not facts.heads and (job.head_only or classes != known):
-        raise InvalidModel(
-            f"{spec.name} has no linear layer that computes its logits, so it can only be trained"
-            " whole, for its classes"
-        )
-    if len(set(classes)) < len(classes):
-        raise InvalidModel(
-            f"several classes of {spec.name} have the same name; give the job's classes with"
-            " --classes"
-        )
-
+    _check_classes(job, facts, classes, known)
     job = _change_job(
         job, network=_make_network_spec(spec), data=replace(job.data, classes=classes), facts=facts
     )
-    network = _build_with_weights(job, served, known)
-    if _compute_logits(network, example).shape != (1, len(classes)):
+    if job.frozen_layers and earlier is None:
+        job = _choose_lowest_layers(job, served, batch, tell)
+
+    network, created = _build_with_weights(job, served, known)
+    _check_heads(job, network, batch)
+    job = _watch_step(job, network, created, batch, earlier=earlier, tell=tell)
+    new_classes = [number for number, name in enumerate(classes) if name not in known]
+    built = _flatten(_change_facts(job, new_classes=new_classes), network)
+    _check_predictions(built, served, known, batch, logits)
+    return built
+
+
+def _check_classes(
+    job: FitJob, facts: ModelFacts, classes: Sequence[str], known: Sequence[str]
+) -> None:
+    if not facts.heads and (job.head_only or classes != known):
         raise InvalidModel(
-            f"the logits of {spec.name} do not come from {', '.join(facts.heads)}, so it cannot get"
-            " other classes"
+            f"{job.model_name} has no linear layer that computes its logits, so it can only be"
+            " trained whole, for its classes"
+        )
+    if len(set(classes)) < len(classes):
+        raise InvalidModel(
+            f"several classes of {job.model_name} have the same name; give the job's classes with"
+            " --classes"
         )
 
-    # Only a copy with the model's own classes can be compared with the served network.
-    with_own_head = network if classes == known else _build_with_own_head(job, served, len(known))
-    if not torch.allclose(_compute_logits(with_own_head, example), logits, rtol=1e-3, atol=1e-4):
+
+def _watch_step(
+    job: FitJob,
+    network: nn.Module,
+    created: dict[str, torch.Tensor],
+    batch: torch.Tensor,
+    *,
+    earlier: ModelFacts | None,
+    tell: Tell,
+) -> FitJob:
+    """The job with the outputs for its loss and the roles of its tensors.
+
+    `created` has the factory's buffers, and `earlier` the facts from a former build of the job.
+    """
+    facts = job.model_facts
+    step = WatchedStep(network, facts, batch, job.model_name)
+    roles = choose_tensor_roles(job, network, step, created)
+    if earlier is None and step.ignored_outputs:
+        tell(f"the loss leaves out outputs that do not serve: {', '.join(step.ignored_outputs)}")
+    if earlier is not None and roles != earlier.tensor_roles:
+        roles = earlier.tensor_roles
+        tell(
+            "this run goes on treating the network's buffers as it began to, which may change"
+            " constants or lose counters; a new run would not"
+        )
+
+    is_as_served = step.trained_outputs == tuple((at, facts.has_softmax) for at in facts.outputs)
+    outputs = () if is_as_served else step.trained_outputs
+    return _change_facts(job, training_outputs=outputs, tensor_roles=roles)
+
+
+def _choose_lowest_layers(
+    job: FitJob, served: nn.Module, batch: torch.Tensor, tell: Tell
+) -> FitJob:
+    """The job with the layers to freeze. Raises InvalidModel unless one is left to train."""
+    layers = WatchedStep(served, job.model_facts, batch, job.model_name).list_layers()
+    if job.frozen_layers >= len(layers):
         raise InvalidModel(
-            f"{job.network.factory} gives other predictions than {spec.name} with the same weights."
-            " Nodes get only its saved floats, so the factory must always create the same other"
-            " values"
+            f"{job.frozen_layers} frozen layers leave nothing to train; the network runs"
+            f" {len(layers)}: {', '.join(layers)}"
+        )
+
+    lowest = tuple(layers[: job.frozen_layers])
+    tell(f"frozen layers: {', '.join(lowest)}")
+    if set(lowest) == set(list_frozen_layers(job, served)):
+        return job
+    return _change_facts(job, lowest_layers=lowest)
+
+
+def _check_heads(job: FitJob, network: nn.Module, batch: torch.Tensor) -> None:
+    """Raise InvalidModel unless the job's network has a score for each of the job's classes."""
+    problem = (
+        f"the logits of {job.model_name} do not come from {', '.join(job.model_facts.heads)} alone,"
+        " so it cannot get other classes"
+    )
+    try:
+        logits = _compute_logits(network, job.model_facts, batch)
+    except RuntimeError as exc:
+        raise InvalidModel(f"{problem}: {exc}") from exc
+    if logits.shape != (len(batch), len(job.data.classes)):
+        raise InvalidModel(problem)
+
+
+def _flatten(job: FitJob, network: nn.Module) -> ModelJob:
+    """The job with the weights of its network, and with the facts that describe them."""
+    flat.set_roles(network, job.model_facts.tensor_roles)
+    check_sendable(network, job.model_name)
+    if not flat.count_trainable(network):
+        raise InvalidModel(
+            f"all weights of {job.model_name} are frozen (requires_grad); unfreeze some in its"
+            " factory, or give --head"
         )
 
     weights = flat.to_vector(network)
-    frozen = flat.join_tensors(flat.list_frozen(network)).astype(np.float32, copy=False)
-    sizes = {
-        "num_trained": flat.count_trainable(network),
-        "num_parameters": weights.size,
-        "num_frozen": frozen.size,
-    }
-    if not sizes["num_trained"]:
-        raise InvalidModel(
-            f"all weights of {spec.name} are frozen (requires_grad); unfreeze some in its factory,"
-            " or give --head"
-        )
-
-    _check_step(network, example, spec.name)
-    new_classes = [number for number, name in enumerate(classes) if name not in known]
-    # The probe overwrites the weights of `network`, so it comes last.
-    facts = replace(
-        facts,
-        new_classes=new_classes,
-        layout=hash_layout(network),
-        probe=probe_network(network, facts.input),
-        **sizes,
+    frozen = flat.join_tensors(flat.list_frozen(network))
+    at_node = make_job_network(job)
+    job = _change_facts(
+        job,
+        layout=hash_layout(at_node),
+        probe=probe_network(at_node, job.model_facts.input),
+        num_trained=flat.count_trainable(network),
+        num_parameters=weights.size,
+        num_frozen=frozen.size,
     )
-    return ModelJob(_change_job(job, facts=facts), (weights, frozen))
+    return ModelJob(job, (weights, frozen))
+
+
+def _check_predictions(
+    built: ModelJob,
+    served: nn.Module,
+    known: Sequence[str],
+    batch: torch.Tensor,
+    logits: torch.Tensor,
+) -> None:
+    """Raise InvalidModel unless a node's network gives the served logits for the batch."""
+    job = built.job
+    if job.data.classes == known:
+        network = make_plain_network(job)
+        load_weights(network, *built.start)
+    else:
+        # Only a copy with the model's own classes can be compared with the served network. They are
+        # numbered, because the model may have a name twice.
+        numbered = replace(job.data, classes=tuple(map(str, range(len(known)))))
+        with_own_head = _change_facts(replace(job, data=numbered), layout="")
+        network, _ = _build_with_weights(with_own_head, served, numbered.classes)
+
+    found = _compute_logits(network, job.model_facts, batch)
+    if not torch.allclose(found, logits, rtol=1e-3, atol=1e-4):
+        raise InvalidModel(
+            f"{job.network.factory} gives other predictions than {job.model_name} with the same"
+            " weights. Nodes get only its state dict, so the factory must always create the same"
+            " other values"
+        )
 
 
 def _seed_untrained_model(spec: ModelSpec, job: FitJob) -> ModelSpec:
@@ -165,13 +272,6 @@ def _seed_untrained_model(spec: ModelSpec, job: FitJob) -> ModelSpec:
             f"{spec.name} has random weights, and frozen layers need trained ones; choose another"
         )
     return replace(spec, fit=replace(spec.fit, seed=job.seed))
-
-
-def _build_with_own_head(job: FitJob, served: nn.Module, num_classes: int) -> nn.Module:
-    """Build the job's network with the classes and the weights of the served one."""
-    # The classes are numbered, because the model may have a name twice.
-    numbered = replace(job.data, classes=tuple(map(str, range(num_classes))))
-    return _build_with_weights(replace(job, data=numbered), served, numbered.classes)
 
 
 def save_result(job: FitJob, weights: np.ndarray, frozen: np.ndarray, path: Path) -> None:
@@ -200,6 +300,10 @@ def _change_job(job: FitJob, **changes: object) -> FitJob:
         return replace(job, **changes)
     except ValueError as exc:
         raise InvalidConfig(str(exc)) from exc
+
+
+def _change_facts(job: FitJob, **changes: object) -> FitJob:
+    return _change_job(job, facts=replace(job.model_facts, **changes))
 
 
 def _check_trainable(spec: ModelSpec, prediction_type: str) -> None:
@@ -294,34 +398,21 @@ def _collect_input_facts(spec: ModelSpec, version: str) -> ModelFacts:
     )
 
 
-def _observe(
-    network: nn.Module, facts: ModelFacts, spec: ModelSpec, example: torch.Tensor
+def _find_exits(
+    network: nn.Module, facts: ModelFacts, spec: ModelSpec, batch: torch.Tensor
 ) -> tuple[ModelFacts, torch.Tensor]:
-    """Run the example to find the network's exits and heads.
+    """Run two examples in evaluation mode, to find the network's exits and heads.
 
-    Returns `facts` with them added, and the logits [1, C] of the example. It also adds a job's
-    hooks to the network.
+    Returns `facts` with them added, and the logits [2, C].
     """
-    # (name, number of outputs) of the layers, in the order in which they run.
-    called: list[tuple[str, int]] = []
-    for name, layer in network.named_modules():
-        if isinstance(layer, nn.Linear | nn.Conv2d):
-            layer.register_forward_hook(
-                lambda layer, *_, name=name: called.append((name, len(layer.weight)))
-            )
-
     try:
-        with torch.no_grad():
-            tensors = list(
-                name_tensors(
-                    take_examples(network, facts).eval()(torch.cat([example, example]))
-                ).values()
-            )
+        watched = WatchedPass(network.eval(), batch)
     except RuntimeError as exc:
         raise InvalidModel(
             f"{spec.name} must take batches to be trained, but fails for two examples: {exc}"
         ) from exc
 
+    tensors = list(watched.outputs.values())
     if spec.own_outputs and not spec.has_exits:
         outputs = spec.reading.outputs[:1]
     else:
@@ -335,46 +426,28 @@ def _observe(
             " for two examples"
         )
 
-    # The heads are the last layers that ran with one output for each class, one layer for each
-    # exit.
-    heads = tuple(dict.fromkeys(name for name, size in called if size == num_classes and name))[
-        -len(outputs) :
-    ]
-    facts = replace(facts, outputs=outputs, heads=heads)
-    return facts, _compute_logits(return_logits(network, facts), example)
+    heads = watched.find_heads([tensors[place] for place in outputs])
+    facts = replace(facts, outputs=outputs, heads=tuple(dict.fromkeys(chain(*heads))))
+    return facts, _compute_logits(network, facts, batch)
 
 
-def _compute_logits(network: nn.Module, example: torch.Tensor) -> torch.Tensor:
+def _compute_logits(network: nn.Module, facts: ModelFacts, batch: torch.Tensor) -> torch.Tensor:
+    """The logits of the last exit, from a network that returns its own outputs."""
     with torch.no_grad():
-        logits: torch.Tensor = network.eval()(example)[-1]
-    return logits
+        return read_logits(network.eval()(batch.clone()), facts, is_training=False)[-1]
 
 
-def _check_step(network: nn.Module, example: torch.Tensor, name: str) -> None:
-    """Raise InvalidModel if the network has no gradient or fails in training mode."""
-    set_training_mode(network)
-    try:
-        with seed_step_randomness(0, 0):
-            torch.autograd.backward(
-                compute_loss(
-                    network, torch.cat([example, example]), torch.zeros(2, dtype=torch.int64)
-                )
-            )
-    except Exception as exc:  # a user's network may raise anything
-        raise InvalidModel(f"{name} fails in a training step: {type(exc).__name__}: {exc}") from exc
+def _build_with_weights(
+    job: FitJob, served: nn.Module, known: Sequence[str]
+) -> tuple[nn.Module, dict[str, torch.Tensor]]:
+    """Build the job's network as a node does, and load the state dict of `served`.
 
-
-def _build_with_weights(job: FitJob, served: nn.Module, known: Sequence[str]) -> nn.Module:
-    """Build the job's network as a node does, and load the floating-point tensors of `served`.
-
-    In the heads, a class that is not in `known` gets random weights.
+    In the heads, a class that is not in `known` gets random weights. Also returns the buffers as
+    the factory has made them.
     """
-    network = make_job_network(job)
-    own = network.state_dict()
-    state = {
-        name: tensor if tensor.is_floating_point() else own.get(name, tensor)
-        for name, tensor in served.state_dict().items()
-    }
+    network = make_plain_network(job)
+    created = {name: buffer.clone() for name, buffer in network.named_buffers()}
+    state = served.state_dict()
     classes = job.data.classes
     same = [(place, known.index(name)) for place, name in enumerate(classes) if name in known]
     for head in job.model_facts.heads:
@@ -397,4 +470,4 @@ def _build_with_weights(job: FitJob, served: nn.Module, known: Sequence[str]) ->
             f"nodes cannot build this network from its configuration: {exc}; add it with a factory"
             " of your own"
         ) from exc
-    return network
+    return network, created

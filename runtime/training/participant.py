@@ -7,7 +7,8 @@ runs the job, such as `drlctl fit`. A trainer is the user who follows the job.
 1. A job begins with a session's FitStart, or with a signed FitInvite that the edge passes down to a
    device.
 2. The server or observer asks the session for the first weights (WeightsQuery).
-3. The training thread gets `Prepare`, and loads the network and the data.
+3. The training thread gets `Prepare`, and loads the data and the network. An invited device first
+   loads only its data, and the network once the trainer has seen that all clients' data are good.
 4. On `Prepared`, the participant starts the role (roles.py), and answers with FitReady or an
    Enrolment.
 5. FitStop ends the job, and the training thread gets `Forget`.
@@ -89,6 +90,10 @@ class Participant:
         self.role: JobLoop | FederatedClient | None = None
         self._is_invited = False
         """Whether this node joined the current job by an invitation from the upstream node."""
+        self._checks_data = False
+        """Whether the invitation so far asks only for a check of the data."""
+        self._checked: Prepared | None = None
+        """The result of that check."""
         self._lacks_weights = False
         """Whether the server waits for the weights of the job's model."""
         self._parts = Parts("")
@@ -105,6 +110,8 @@ class Participant:
     @property
     def next_tick_at_s(self) -> float:
         """Time at which `tick` is due."""
+        if self._checked is not None:  # the data take memory, even if the trainer has gone
+            return self._wanted_at_s + ORPHANED_S + 1.0
         if self._node is None:
             return math.inf
         return self._node.next_tick_at_s
@@ -320,7 +327,7 @@ class Participant:
 
         self._wanted_at_s = at_s
         if self._node:  # the job already runs here
-            self._ports.down(peer, self._make_ready(self._node, start.request_id))
+            self._ports.down(peer, self._make_ready(self._node.prepared, start.request_id))
         elif start.role == "peer" and self._ports.name not in start.clients:
             self._refuse(
                 peer,
@@ -330,7 +337,7 @@ class Participant:
             )
         else:
             self._start_requests.append((peer, start.request_id))
-            if self._start is None:
+            if self._start is None or self._checks_data:
                 self._begin(start, is_invited=False)
             if self._lacks_weights:
                 self._ports.down(peer, WeightsQuery(request_id=start.request_id, job=self.job))
@@ -360,18 +367,23 @@ class Participant:
                 role="client",
                 client=terms.clients.index(self._ports.name),
             )
-            self._begin(start, is_invited=True)
+            self._begin(start, is_invited=True, checks_data=terms.checks_data)
+        elif self._checks_data and not terms.checks_data:
+            self._begin(self._start, is_invited=True)
         self._enrol(self.job)
 
     def _enrol(self, job: str, error: str = "") -> None:
         """Answer an invitation: this device refuses, is ready, or is still loading."""
-        ready = self._make_ready(self._node, 0) if self._node and not error else None
+        prepared = self._node.prepared if self._node else self._checked
+        ready = self._make_ready(prepared, 0) if prepared and not error else None
         self._ports.up(
             Enrolment(job=job, client=self._ports.name, ready=ready, error=error[:MAX_REASON_CHARS])
         )
 
-    def _begin(self, start: FitStart, *, is_invited: bool) -> None:
+    def _begin(self, start: FitStart, *, is_invited: bool, checks_data: bool = False) -> None:
         self._start = start
+        self._checks_data = checks_data
+        self._checked = None
         self._preparing = next(self._numbers)
         self._parts = Parts(start.job.name)
         self._ports.radio_joules = 0.0
@@ -392,10 +404,16 @@ class Participant:
             slowdown=self._slowdown,
             number=self._preparing,
             start=weights,
+            checks_data=self._checks_data,
         )
         self._ports.out.append(task)
 
     def _on_prepared(self, start: FitStart, result: TrainingResult, at_s: float) -> None:
+        if isinstance(result, Prepared) and self._checks_data:
+            self._checked = result
+            self._enrol(start.job.name)
+            return
+
         if isinstance(result, Prepared):
             self._node = JobNode(start, result, self._ports, self._numbers, at_s)
             self.role = start_role(self._node, start.role)
@@ -406,7 +424,7 @@ class Participant:
 
         for peer, request_id in self._start_requests:
             if self._node:
-                self._ports.down(peer, self._make_ready(self._node, request_id))
+                self._ports.down(peer, self._make_ready(self._node.prepared, request_id))
             else:
                 self._refuse(peer, request_id, result.error)
         self._start_requests = []
@@ -428,18 +446,18 @@ class Participant:
             self._node.cancel(*self._node.waiting)
         if self._start:
             self._ports.out.append(Forget(erase=erase))
-        self._start = self._node = self.role = None
+        self._start = self._node = self.role = self._checked = None
         self._start_requests = []
-        self._is_invited = self._lacks_weights = False
+        self._is_invited = self._lacks_weights = self._checks_data = False
         self._parts = Parts("")
 
-    def _make_ready(self, node: JobNode, request_id: int) -> FitReady:
+    def _make_ready(self, prepared: Prepared, request_id: int) -> FitReady:
         """A FitReady with the fields of the same name in `Prepared`.
 
         The job may have gone on without a session.
         """
         return convert(
-            asdict(node.prepared)
+            asdict(prepared)
             | {"request_id": request_id, "resumed_round": self._report(request_id).round},
             FitReady,
         )

@@ -109,6 +109,8 @@ class FitSession:
         self._keyring = context.keyring
         self._invitation: FitInvite | None = None
         self._signed_at_s = 0.0
+        self._checks_data = False
+        """Whether invitations ask the clients only to read their data."""
         self._sessions = {
             name: self._stack.enter_context(Session(context, place.address))
             for name, place in self._places.items()
@@ -129,11 +131,27 @@ class FitSession:
     def enrol(self) -> list[EnrolledClient]:
         """Invite the clients of a job on their own data to load it, and return each client's reply.
 
-        Once a quorum is ready, the others get a few times as long, but at least PREPARE_S.
+        All clients first read their data. They load the network only if none has refused.
         Raises InvalidInput if an edge is busy with another job, NotAllowed, and PeerLost if no edge
         answers.
         """
         found = {name: EnrolledClient(name=name) for name in self._clients}
+        found |= self._await_clients(self._clients, checks_data=True)
+        if not any(client.error for client in found.values()):
+            checked = [name for name, client in found.items() if client.ready is not None]
+            found |= self._await_clients(checked, checks_data=False)
+        return list(found.values())
+
+    def _await_clients(
+        self, names: Sequence[str], *, checks_data: bool
+    ) -> dict[str, EnrolledClient]:
+        """Invite all clients, and return the replies of those with these names.
+
+        Once a quorum is ready, the others get a few times as long, but at least PREPARE_S.
+        """
+        self._checks_data = checks_data
+        self._invitation = None
+        found = {name: EnrolledClient(name=name) for name in names}
         # Client without a final reply -> when it was last heard.
         awaited = dict.fromkeys(found, time.perf_counter())
         began_at_s = time.perf_counter()
@@ -141,7 +159,9 @@ class FitSession:
         while awaited and time.perf_counter() < until_s:
             for edge, reply in self._invite():
                 name = reply.client
-                if name in awaited and reply.is_final:
+                # A reply to the check of the data may arrive after its end. It has no network.
+                is_stale = not checks_data and reply.ready and not reply.ready.num_parameters
+                if name in awaited and reply.is_final and not is_stale:
                     found[name] = EnrolledClient(
                         name=name, edge=edge, ready=reply.ready, error=reply.error
                     )
@@ -151,7 +171,7 @@ class FitSession:
                     awaited[name] = time.perf_counter()
 
             num_ready = sum(client.ready is not None for client in found.values())
-            if num_ready >= self.job.quorum_fraction * len(found):
+            if num_ready >= self.job.quorum_fraction * len(self._clients):
                 patience_s = max(PREPARE_S, PATIENCE_ROUNDS * (time.perf_counter() - began_at_s))
                 until_s = min(until_s, began_at_s + patience_s)
 
@@ -162,7 +182,7 @@ class FitSession:
             }
             # Only a pause; a message is dropped.
             self._sessions[self._server].receive(POLL_S if awaited else 0.0)
-        return list(found.values())
+        return found
 
     def start(
         self, timeout_s: float | None = None, given_up: Callable[[], bool] = lambda: False
@@ -404,9 +424,13 @@ class FitSession:
         now_s = time.time()
         if self._invitation is None or abs(now_s - self._signed_at_s) > RENEW_S:
             key = self._keyring.own if self._keyring is not None else read_own_key()
-            self._invitation = sign_invitation(
-                Terms(job=self.job, clients=self._clients, signed_at_s=now_s), key
+            terms = Terms(
+                job=self.job,
+                clients=self._clients,
+                signed_at_s=now_s,
+                checks_data=self._checks_data,
             )
+            self._invitation = sign_invitation(terms, key)
             self._signed_at_s = now_s
         return replace(self._invitation, request_id=next(_ids))
 

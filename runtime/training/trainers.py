@@ -16,15 +16,26 @@ from drlctl.runtime.messages.training_job import AVERAGED
 from drlctl.runtime.training.averaging import make_server_trainer
 from drlctl.runtime.training.central.trainer import CentralTrainer, ExampleSource
 from drlctl.runtime.training.common.tasks import ONE_CORE, AfterStep, Hardware, Prepare
+from drlctl.runtime.training.data.job import load_job_data
 from drlctl.runtime.training.federated.redundant_trainer import RedundantTrainer
 from drlctl.runtime.training.federated.server_trainer import ServerTrainer
-from drlctl.runtime.training.federated.trainer import ClientTrainer
+from drlctl.runtime.training.federated.trainer import ClientTrainer, describe_own_data
 from drlctl.runtime.training.gossip.trainer import ObserverTrainer, PeerTrainer
 from drlctl.runtime.training.secure.trainer import MaskingTrainer
 from drlctl.runtime.training.split.trainer import SplitDevice, SplitServer
 
+
+class CheckedData:
+    """Stands in for a client's trainer until all clients have read their own data."""
+
+    def __init__(self, prepare: Prepare) -> None:
+        self.data = load_job_data(prepare.job)
+        self.prepared = describe_own_data(prepare.job, self.data)
+
+
 Trainer = (
-    ClientTrainer
+    CheckedData
+    | ClientTrainer
     | ServerTrainer
     | ExampleSource
     | CentralTrainer
@@ -56,14 +67,21 @@ def make_trainer(prepare: Prepare, after_step: AfterStep) -> Trainer:
             return PeerTrainer(prepare, after_step)
         case "observer":
             return ObserverTrainer(prepare)
-        case "client" if job.secure_aggregation:
-            return MaskingTrainer(prepare, after_step)
-        case "client" if job.stragglers is not None and job.stragglers.copies:
-            return RedundantTrainer(prepare, after_step)
         case "client":
-            return ClientTrainer(prepare, after_step)
+            return _make_federated_client(prepare, after_step)
         case _:
             return make_server_trainer(prepare)
+
+
+def _make_federated_client(prepare: Prepare, after_step: AfterStep) -> Trainer:
+    job = prepare.job
+    if prepare.checks_data:
+        return CheckedData(prepare)
+    if job.secure_aggregation:
+        return MaskingTrainer(prepare, after_step)
+    if job.stragglers is not None and job.stragglers.copies:
+        return RedundantTrainer(prepare, after_step)
+    return ClientTrainer(prepare, after_step)
 
 
 def choose_hardware(prepare: Prepare, train_on: str) -> tuple[Hardware, str]:

@@ -188,6 +188,10 @@ class TrainingWorker(JobThread[TrainingTask, TrainingResult]):
         return replace(done, compute_s=time.perf_counter() - began_s)
 
     def _prepare(self, task: Prepare) -> Prepared:
+        # Only the job's last Prepare can have left a trainer, and only if it checked the data.
+        task = replace(task, data=getattr(self._trainer, "data", None))
+        self._trainer = None
+
         # Before any import, for every role.
         job = self._access.resolve(task.job, task.role, is_private=self.has_private_data)
         task = replace(task, job=job)

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
+
 import msgspec
 import numpy as np
 
@@ -21,7 +23,9 @@ CLASS_BYTES = 10
 """Room for the outcomes of one class in the record of the last round."""
 
 
-def resolve_job(job: FitJob) -> tuple[FitJob, tuple[np.ndarray, ...]]:
+def resolve_job(
+    job: FitJob, tell: Callable[[str], None] = note
+) -> tuple[FitJob, tuple[np.ndarray, ...]]:
     """Complete a job with all that follows from its model, and return it with its initial weights.
 
     An invalid job fails at once, not half a minute later on the nodes. Raises like
@@ -37,7 +41,7 @@ def resolve_job(job: FitJob) -> tuple[FitJob, tuple[np.ndarray, ...]]:
     from drlctl.runtime.training.model import build_model_job
     from drlctl.runtime.training.split.model import split_model
 
-    job, start = build_model_job(job)
+    job, start = build_model_job(job, tell)
     size = max(len(msgspec.msgpack.encode(job)), CLASS_BYTES * len(job.data.classes))
     if size > (limit := MAX_HEADER_BYTES - NAMES_BYTES - 1024):
         raise InvalidConfig(

@@ -125,10 +125,10 @@ def resume(
         note(f"run {path} is finished")
         return ledger.run
 
-    start = _reload_initial_weights(jobs[0])
-    if jobs[0].data.is_own:
+    first, start = _resolve_again(jobs[0])
+    if first.data.is_own:
         return _run_on_machines(
-            jobs[0],
+            first,
             start,
             folder,
             progress=progress,
@@ -136,10 +136,10 @@ def resume(
             on_unfinished=on_unfinished,
         )
 
-    check_data(jobs[0])
+    check_data(first)
     return _run_jobs(
         scenario,
-        jobs,
+        [_recover_layout(job, first, folder) for job in jobs],
         folder,
         progress=progress,
         on_unfinished=on_unfinished,
@@ -160,7 +160,7 @@ def explain_resuming(run: FitRun) -> str:
     count = len(run.jobs) + len(run.left_out) + len(run.unplayed)
     interrupted = run.unplayed[0]
     ended = f"{len(run.jobs)} of {count} jobs are finished and kept; " if count > 1 else ""
-    if any((RunFolder(Path(run.folder)).nodes / interrupted).glob("*/*")):
+    if _has_state(RunFolder(Path(run.folder)), interrupted):
         return (
             f"{ended}the saved state of {interrupted} is kept: `drlctl fit --resume {run.folder}`"
             " continues from there"
@@ -173,7 +173,10 @@ def explain_resuming(run: FitRun) -> str:
 
 
 def read_jobs(folder: RunFolder) -> list[FitJob]:
-    """The jobs of a run, of which the first is resolved. Raises InvalidInput and InvalidConfig."""
+    """The jobs of a run, of which the first and those that have begun are resolved.
+
+    Raises InvalidInput and InvalidConfig.
+    """
     path = folder.path / JOBS_NAME
     return [
         decode_config(job, FitJob, str(path))
@@ -181,19 +184,36 @@ def read_jobs(folder: RunFolder) -> list[FitJob]:
     ]
 
 
-def _reload_initial_weights(job: FitJob) -> tuple[np.ndarray, ...]:
-    """The initial weights of a run's model.
+def _has_state(folder: RunFolder, job: str) -> bool:
+    return any((folder.nodes / job).glob("*/*"))
+
+
+def _recover_layout(job: FitJob, first: FitJob, folder: RunFolder) -> FitJob:
+    """The job, with facts from which `resolve_job` keeps the layout of its checkpoint.
+
+    Version 0.4.0 stored only the facts of a run's first job, and laid out all jobs by one rule.
+    """
+    if job.facts is not None or not _has_state(folder, job.name):
+        return job
+    return replace(job, facts=replace(first.model_facts, num_frozen=0))
+
+
+def _resolve_again(job: FitJob) -> tuple[FitJob, tuple[np.ndarray, ...]]:
+    """A run's job, with the initial weights of its model.
 
     Raises InvalidInput if this host's model of that name has changed since the run began.
     """
-    again, start = resolve_job(job)
+    # On this host, `run_job` resolves the job once more, and prints its lines then.
+    again, start = resolve_job(job, note if job.data.is_own else lambda _: None)
     # Nodes compare the probe, with a tolerance.
     facts = replace(again.model_facts, probe=job.model_facts.probe)
-    if msgspec.json.encode([again.network, facts]) != msgspec.json.encode([job.network, job.facts]):
+    # Version 0.4.0 did not look at these outputs. They do not affect a checkpoint's layout.
+    stored = replace(job.model_facts, training_outputs=facts.training_outputs)
+    if msgspec.json.encode([again.network, facts]) != msgspec.json.encode([job.network, stored]):
         raise InvalidInput(
             f"the model {job.model_name!r} has changed since this run began; start a new run"
         )
-    return start
+    return replace(job, facts=stored), start
 
 
 def _run_on_machines(
@@ -262,9 +282,15 @@ def _run_jobs(
     access = make_access(kept[:1], folder.nodes.resolve())
     access = replace(access, strategies=strategies)
     num_devices = jobs[0].data.num_clients
+
+    def store(resolved: FitJob) -> None:
+        """Keep the layout of the job's checkpoints with them."""
+        kept[:] = [resolved if job.name == resolved.name else job for job in kept]
+        write_json(folder.path / JOBS_NAME, kept)
+
     with lock_run(folder):
         write_json(folder.path / JOBS_NAME, kept)
-        ledger = FitLedger(folder, kept, scenario.topology.describe_emulation())
+        ledger = FitLedger(folder, tuple(kept), scenario.topology.describe_emulation())
         with _tell_if_unfinished(ledger, on_unfinished):
             progress("starting nodes", 0.0)
             model_dirs = ensure_models(scenario.models)
@@ -277,5 +303,6 @@ def _run_jobs(
             ) as nodes:
                 if len(jobs) > 1:
                     warm_up(nodes, num_devices, progress)
-                run_remaining(nodes, ledger, progress, folder.weights if len(jobs) == 1 else None)
+                result = folder.weights if len(jobs) == 1 else None
+                run_remaining(nodes, ledger, progress, result, store)
     return ledger.run

@@ -95,7 +95,7 @@ def run_on_machines(
     is_done = False
     with connect({}) as everybody:  # the edges of the clients are not yet known
         try:
-            progress("clients load torch and their data", 0.0)
+            progress("clients check their data, and then load the network", 0.0)
             clients = everybody.enrol()
             if on_clients is not None:
                 on_clients(tabulate_clients(job, clients))

@@ -24,6 +24,9 @@ from drlctl.runtime.training.role_assignment import assign_roles
 from drlctl.runtime.training.session import FitSession
 from drlctl.workflows.jobs.fit_checks import resolve_job
 
+OnResolved = Callable[[FitJob], None]
+"""Called with a job as its nodes get it, before they do."""
+
 
 def warm_up(nodes: RunningNodes, num_clients: int, progress: Progress) -> None:
     """Let all nodes train for one step, so that a comparison's first job does not load torch.
@@ -43,7 +46,11 @@ def warm_up(nodes: RunningNodes, num_clients: int, progress: Progress) -> None:
 
 
 def run_remaining(
-    nodes: RunningNodes, ledger: FitLedger, progress: Progress, result: Path | None = None
+    nodes: RunningNodes,
+    ledger: FitLedger,
+    progress: Progress,
+    result: Path | None = None,
+    on_resolved: OnResolved = lambda _: None,
 ) -> None:
     """Run the remaining jobs of a run.
 
@@ -54,7 +61,7 @@ def run_remaining(
     """
     for job, part in divide_progress(progress, ledger.remaining):
         try:
-            records = run_job(nodes, job, part, result)
+            records = run_job(nodes, job, part, result, on_resolved)
         except (InvalidConfig, InvalidInput, InvalidModel, RoundFailed) as exc:
             if not ledger.run.jobs and len(ledger.remaining) == 1:
                 raise
@@ -65,7 +72,11 @@ def run_remaining(
 
 
 def run_job(
-    nodes: RunningNodes, job: FitJob, progress: Progress, result: Path | None = None
+    nodes: RunningNodes,
+    job: FitJob,
+    progress: Progress,
+    result: Path | None = None,
+    on_resolved: OnResolved = lambda _: None,
 ) -> tuple[RoundRecord, ...]:
     """Run one job to its end, and return the records of all rounds.
 
@@ -76,6 +87,7 @@ def run_job(
     SystemFailure if a node has ended.
     """
     job, start = resolve_job(job)
+    on_resolved(job)
     with FitSession(
         job, assign_roles(job, nodes.upstreams, nodes.addresses), nodes.has_ended, start=start
     ) as session:

@@ -45,6 +45,8 @@ class Terms(msgspec.Struct, frozen=True, kw_only=True):
     clients: tuple[str, ...]
     signed_at_s: float
     """Seconds since 1970."""
+    checks_data: bool = False
+    """Whether a device only reads its data for now. One of version 0.4.0 loads the network too."""
 
 
 def sign_invitation(terms: Terms, key: OwnKey | None) -> FitInvite:

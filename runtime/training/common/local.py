@@ -27,7 +27,7 @@ from safetensors.torch import load, save
 from torch import nn
 
 from drlctl.runtime.artifacts.examples import Examples
-from drlctl.runtime.errors import InvalidCheckpoint, InvalidConfig
+from drlctl.runtime.errors import InvalidCheckpoint, InvalidConfig, InvalidModel
 from drlctl.runtime.messages import FitJob, LocalSpec
 from drlctl.runtime.models.learn.train import compute_loss, set_training_mode
 from drlctl.runtime.training.common import flat
@@ -174,6 +174,8 @@ class LocalTrainer:
         self._labels = examples.labels
         self._optimiser = Optimiser(network, spec)
         self._num_steps = 0
+        self._constants: dict[str, torch.Tensor] | None = None
+        """Copies of the buffers that the job does not average, from before the first step."""
 
     @property
     def num_examples(self) -> int:
@@ -196,11 +198,14 @@ class LocalTrainer:
         `after` is called after each step or gradient with its kind
         (runtime/training/common/tasks.py), and may raise to stop.
         Raises InvalidConfig for fewer than one step, InvalidTensor for weights of another model or
-        not finite.
+        not finite, and InvalidModel if training has changed a constant.
         """
         if num_steps < 1:
             raise InvalidConfig(f"local training needs num_steps >= 1, got {num_steps}")
         set_training_mode(self._network)
+        if self._constants is None:
+            constants = flat.find_with_role(self._network, "constant")
+            self._constants = {name: tensor.clone() for name, tensor in constants.items()}
 
         # The network still has the client's own weights of the last round. The global ones replace
         # them next.
@@ -224,6 +229,7 @@ class LocalTrainer:
             after(STEP)
 
         self._optimiser.forget_round()
+        self._check_constants(self._constants)
         update = flat.to_vector(self._network)
         update -= weights
         return LocalResult(
@@ -262,6 +268,16 @@ class LocalTrainer:
         Raises InvalidCheckpoint for other data or another network's state.
         """
         self._num_steps = load_training(data, self._network, self._optimiser)
+
+    def _check_constants(self, constants: dict[str, torch.Tensor]) -> None:
+        """Raise InvalidModel for a buffer that only some steps write, but not the watched one."""
+        for name, values in constants.items():
+            if not flat.is_same(self._network.get_buffer(name), values):
+                raise InvalidModel(
+                    f"training has changed the buffer {name}, which the job takes for a constant"
+                    " because its first step did not write it; write it in every step, if only"
+                    " with its own values"
+                )
 
     def _step(self, anchors: list[torch.Tensor]) -> None:
         """Apply the gradients in the parameters. There are `anchors` only for a proximal term."""

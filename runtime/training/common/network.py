@@ -28,7 +28,7 @@ from drlctl.runtime.models.learn.export import name_tensors
 from drlctl.runtime.models.learn.transfer import make_resized_layer
 from drlctl.runtime.models.networks.factories import make_network
 from drlctl.runtime.training.common import flat
-from drlctl.runtime.training.common.layers import freeze_lowest_layers
+from drlctl.runtime.training.common.layers import list_layer_names
 from drlctl.runtime.training.common.probe import is_same_output, probe_network
 from drlctl.runtime.training.common.tasks import Prepare
 from drlctl.runtime.training.data.job import load_job_data
@@ -45,9 +45,24 @@ def make_job_network(job: FitJob) -> nn.Module:
     Raises InvalidModel, also if it differs from that of the job's model.
     """
     facts = job.model_facts
+    network = return_logits(make_plain_network(job), facts)
+    # The probe is what the network answered on the trainer's host with made-up weights.
+    if facts.probe and not is_same_output(probe_network(network, facts.input), facts.probe):
+        raise InvalidModel(
+            f"{job.network.factory} has the same layers here as on the trainer's host, but gives"
+            " other predictions; copy its code from there"
+        )
+    return network
+
+
+def make_plain_network(job: FitJob) -> nn.Module:
+    """The job's network with the outputs that its factory gives it. Raises InvalidModel."""
+    facts = job.model_facts
     network = make_network(job.network.factory, job.network.arguments, job.seed)
-    if job.frozen_layers:
-        freeze_lowest_layers(network, job.frozen_layers)
+    frozen = list_frozen_layers(job, network)
+    for name, layer in network.named_modules():
+        if name in frozen:
+            layer.requires_grad_(requires_grad=False)
 
     with torch.random.fork_rng(devices=[]):
         torch.manual_seed(job.seed)
@@ -59,14 +74,13 @@ def make_job_network(job: FitJob) -> nn.Module:
             " from there"
         )
 
-    network = return_logits(take_examples(network, facts), facts)
-    # The probe is what the network answered on the trainer's host with made-up weights.
-    if facts.probe and not is_same_output(probe_network(network, facts.input), facts.probe):
-        raise InvalidModel(
-            f"{job.network.factory} has the same layers here as on the trainer's host, but gives"
-            " other predictions; copy its code from there"
-        )
-    return network
+    flat.set_roles(network, facts.tensor_roles)
+    return take_examples(network, facts)
+
+
+def list_frozen_layers(job: FitJob, network: nn.Module) -> tuple[str, ...]:
+    """The layers that `job.frozen_layers` stands for."""
+    return job.model_facts.lowest_layers or list_layer_names(network)[: job.frozen_layers]
 
 
 def make_server_network(prepare: Prepare) -> nn.Module:
@@ -167,16 +181,30 @@ def return_logits(network: nn.Module, facts: ModelFacts) -> nn.Module:
 
     Returns the network.
     """
-
-    def convert(_module: nn.Module, _inputs: object, output: Any) -> list[torch.Tensor]:
-        tensors = list(name_tensors(output).values())
-        exits = [tensors[place] for place in facts.outputs]
-        if facts.has_softmax:
-            return [scores.clamp(min=LEAST_PROBABILITY).log() for scores in exits]
-        return exits
-
-    network.register_forward_hook(convert)
+    network.register_forward_hook(
+        lambda module, _, output: read_logits(output, facts, is_training=module.training)
+    )
     return network
+
+
+def read_logits(output: Any, facts: ModelFacts, *, is_training: bool) -> list[torch.Tensor]:
+    """The logits of each exit, from what the factory's network has returned in this mode.
+
+    Raises InvalidModel if training mode contradicts the facts, as it may those of an older trainer.
+    """
+    tensors = list(name_tensors(output).values())
+    served = tuple((place, facts.has_softmax) for place in facts.outputs)
+    exits = (facts.training_outputs or served) if is_training else served
+    if is_training and any(is_soft and tensors[place].min() < 0 for place, is_soft in exits):
+        raise InvalidModel(
+            "the job expects probabilities in training mode, and the network has returned negative"
+            " scores; upgrade drlctl on the trainer's host, and start the job again"
+        )
+
+    return [
+        tensors[place].clamp(min=LEAST_PROBABILITY).log() if is_soft else tensors[place]
+        for place, is_soft in exits
+    ]
 
 
 def get_device(network: nn.Module) -> torch.device:

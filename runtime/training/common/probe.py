@@ -15,6 +15,7 @@ from torch import nn
 
 from drlctl.runtime.messages import TensorSpec
 from drlctl.runtime.models.learn.train import use_one_thread
+from drlctl.runtime.training.common import flat
 
 NUM_LOGITS = 8
 TOLERANCE = 1e-3
@@ -30,9 +31,10 @@ def probe_network(network: nn.Module, example: TensorSpec) -> tuple[float, ...]:
     """
     # numpy keeps this generator's values in all versions.
     noise = np.random.RandomState(0).uniform(-1, 1, PERIOD).astype(np.float32)
+    own = set(map(id, flat.find_with_role(network, "own").values()))  # nothing would restore them
     with use_one_thread(), torch.no_grad():
-        for name, tensor in network.state_dict().items():
-            if tensor.is_floating_point():
+        for name, tensor in network.state_dict(keep_vars=True).items():
+            if tensor.is_floating_point() and id(tensor) not in own:
                 tensor.copy_(torch.from_numpy(_as_weights(name, np.resize(noise, tensor.shape))))
         logits = network.eval()(
             torch.from_numpy(_as_input(np.resize(noise, example.shape), example.dtype))

@@ -11,7 +11,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from pathlib import Path
-from typing import Generic, NamedTuple, TypeVar
+from typing import TYPE_CHECKING, Generic, NamedTuple, TypeVar
 
 import msgspec
 import numpy as np
@@ -22,6 +22,9 @@ from drlctl.runtime.messages import FitJob, Role, RoundRecord
 from drlctl.runtime.training.aggregation.update import read_vectors
 from drlctl.runtime.training.tau.control import TauState
 from drlctl.runtime.transport.codecs.payload import NO_PAYLOAD, Payload
+
+if TYPE_CHECKING:
+    from drlctl.runtime.training.data.job import JobData
 
 AfterStep = Callable[[str], None]
 """Called after each computation with its kind; those of one kind take about the same time.
@@ -69,7 +72,7 @@ class Held(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class Prepare(TrainingTask, frozen=True, kw_only=True):
-    """Create the network, load the data, and restore saved state."""
+    """Load the data, create the network, and restore saved state."""
 
     job: FitJob
     role: Role
@@ -82,6 +85,10 @@ class Prepare(TrainingTask, frozen=True, kw_only=True):
     start: Payload = NO_PAYLOAD
     """At the server: the initial weights and the base, from the program that starts the job."""
     hardware: Hardware = ONE_CORE
+    checks_data: bool = False
+    """Whether a client only reads its own data, and keeps them for the job's next Prepare."""
+    data: JobData | None = None
+    """The data that the training thread has kept."""
 
     @property
     def folder(self) -> Path | None:

@@ -21,10 +21,11 @@ from pathlib import Path
 
 import numpy as np
 import torch
+from msgspec.structs import replace
 
 from drlctl.runtime.artifacts.examples import Examples
 from drlctl.runtime.errors import InvalidInput
-from drlctl.runtime.messages import Contribution, Round, Scores, Tally, UpdateHeader
+from drlctl.runtime.messages import Contribution, FitJob, Round, Scores, Tally, UpdateHeader
 from drlctl.runtime.storage.files import write_atomically
 from drlctl.runtime.training.common import flat
 from drlctl.runtime.training.common.local import LocalResult, LocalTrainer, make_client_spec
@@ -35,7 +36,7 @@ from drlctl.runtime.training.common.network import (
     score_logits,
 )
 from drlctl.runtime.training.common.tasks import EVALUATION, AfterStep, Prepare, Prepared
-from drlctl.runtime.training.data.job import load_job_data
+from drlctl.runtime.training.data.job import JobData, load_job_data
 from drlctl.runtime.training.data.labelled import describe_left_out
 from drlctl.runtime.training.federated.tasks import EncodedUpdate, LocalDone, LocalSteps
 from drlctl.runtime.training.federated.update_codec import UpdateCodec, derive_codec_seed
@@ -44,6 +45,16 @@ from drlctl.runtime.training.transfer.received import ReceivedBase
 from drlctl.runtime.transport.codecs.payload import unpack
 
 LOCAL_NAME = "local.safetensors"
+
+
+def describe_own_data(job: FitJob, data: JobData) -> Prepared:
+    """What a client tells the trainer about its own data."""
+    return Prepared(
+        num_examples=len(data.train.labels),
+        num_held_back=len(data.test.labels),
+        classes=np.packbits(np.isin(range(len(job.data.classes)), data.train.labels)).tobytes(),
+        left_out=describe_left_out(job.data, job.model_facts),
+    )
 
 
 class ClientTrainer:
@@ -56,10 +67,10 @@ class ClientTrainer:
         self._folder = prepare.folder
         self._after_step = after_step
         self._hardware = prepare.hardware
+        data = prepare.data or load_job_data(job)
+        train = data.part(prepare.client)
         network = make_job_network(job).to(prepare.hardware.device)
         self._base = ReceivedBase(flat.list_frozen(network))
-        data = load_job_data(job)
-        train = data.part(prepare.client)
         self._held_back = data.test if job.data.is_own else train.select_rows(slice(0))
         self._logits: dict[int, torch.Tensor] = {}
         """The logits of the held-out examples, by the number of rounds.
@@ -90,15 +101,11 @@ class ClientTrainer:
         if self._folder is not None:
             self._restore(self._folder)
 
-        self.prepared = Prepared(
+        self.prepared = replace(
+            describe_own_data(job, data) if job.data.is_own else Prepared(),
             num_parameters=flat.count_elements(network),
             num_examples=self._local.num_examples,
             base_digest=self._base.digest,
-            num_held_back=len(self._held_back.labels),
-            classes=np.packbits(np.isin(range(len(job.data.classes)), train.labels)).tobytes()
-            if job.data.is_own
-            else b"",
-            left_out=describe_left_out(job.data, job.model_facts) if job.data.is_own else [],
         )
 
     def _make_local(self, examples: Examples, part: int) -> LocalTrainer:

@@ -18,7 +18,9 @@ from torch import nn
 
 from drlctl.runtime.artifacts.examples import Examples
 from drlctl.runtime.messages import FitJob
+from drlctl.runtime.models.learn.train import set_training_mode
 from drlctl.runtime.training.common import flat
+from drlctl.runtime.training.common.minibatches import seed_step_randomness
 from drlctl.runtime.training.common.network import get_device, slice_evaluation_batches
 
 
@@ -33,13 +35,19 @@ def find_separable_head(job: FitJob, network: nn.Module, examples: Examples) -> 
     if not isinstance(head, nn.Linear) or flat.count_elements(head) != flat.count_elements(network):
         return None
 
-    # Try one example: the network must have one exit, call the head once, and return the head's
-    # output unchanged.
-    outputs, inputs = _run(network, head, examples.array[:1, 0])
-    with torch.no_grad():
-        if len(outputs) == len(inputs) == 1 and torch.equal(head(inputs[0]), outputs[0]):
+    batch = examples.array[:1, 0].repeat(2, axis=0)
+    set_training_mode(network)
+    with seed_step_randomness(0, 0):
+        if _ends_with_head(network, head, batch) and _ends_with_head(network.eval(), head, batch):
             return head
-        return None
+    return None
+
+
+def _ends_with_head(network: nn.Module, head: nn.Module, batch: np.ndarray) -> bool:
+    """Whether the network has one exit, calls the head once, and returns its output unchanged."""
+    outputs, inputs = _run(network, head, batch)
+    with torch.no_grad():
+        return len(outputs) == len(inputs) == 1 and torch.equal(head(inputs[0]), outputs[0])
 
 
 class Features:
@@ -74,7 +82,7 @@ class Features:
             self._num_done = 0
         for rows in slice_evaluation_batches(self._source):
             if rows.stop > self._num_done:
-                _, (inputs,) = _run(self._network, self._head, self._source.array[rows, 0])
+                _, (inputs,) = _run(self._network.eval(), self._head, self._source.array[rows, 0])
                 self.examples.array[rows, 0] = inputs.cpu().numpy()
                 self._num_done = rows.stop
                 after()
@@ -86,4 +94,4 @@ def _run(
     """The logits of each exit, and the input of each call of the head."""
     inputs: list[torch.Tensor] = []
     with head.register_forward_pre_hook(lambda _, given: inputs.append(given[0])), torch.no_grad():
-        return network.eval()(torch.tensor(batch, device=get_device(network))), inputs
+        return network(torch.tensor(batch, device=get_device(network))), inputs

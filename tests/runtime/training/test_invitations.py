@@ -12,7 +12,7 @@ from msgspec.structs import replace
 from drlctl.runtime.core.events import Send
 from drlctl.runtime.messages import DataSpec, Enrolment, FitInvite, FitJob, FitQuery, FitStart
 from drlctl.runtime.training.common.invitations import VALID_S
-from drlctl.runtime.training.common.tasks import Forget, Prepare
+from drlctl.runtime.training.common.tasks import Forget, Prepare, Prepared
 from drlctl.runtime.training.participant import ORPHANED_S
 from tests.support.training.invitations import (
     EDGE,
@@ -55,6 +55,32 @@ def test_a_device_takes_only_fresh_jobs_on_its_own_data_that_a_trainer_has_signe
         assert isinstance(reply.message, Enrolment)
         assert reason in reply.message.error
         assert device.job == JOB.name
+
+
+def test_a_device_loads_the_network_only_when_the_check_of_the_data_is_over(tmp_path: Path) -> None:
+    device = participant(tmp_path)
+    check, _ = deliver(device, invitation(checks_data=True))
+    assert isinstance(check, Prepare)
+    assert check.checks_data
+    (reply,) = device.on_done(Prepared(number=check.number, num_examples=7), 0.0)
+    assert reply.message.ready.num_examples == 7
+    assert device.role is None
+
+    load, reply = deliver(device, invitation())
+    assert isinstance(load, Prepare)
+    assert not load.checks_data
+    assert not reply.message.is_final
+
+    # A trainer that resumes the job begins with the check again.
+    assert [type(one) for one in deliver(device, invitation(checks_data=True))] == [Send]
+
+
+def test_a_device_frees_its_checked_data_when_the_trainer_has_gone(tmp_path: Path) -> None:
+    device = participant(tmp_path)
+    check, _ = deliver(device, invitation(checks_data=True))
+    device.on_done(Prepared(number=check.number), 0.0)
+    assert device.next_tick_at_s < 2 * ORPHANED_S
+    assert Forget() in device.tick(device.next_tick_at_s)
 
 
 def test_only_a_new_signature_keeps_a_device_in_a_job(tmp_path: Path) -> None:

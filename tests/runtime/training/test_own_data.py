@@ -362,7 +362,7 @@ def test_a_network_with_values_that_nodes_do_not_get_is_refused(
 
     def shuffling() -> Shades:
         network = Shades()
-        network.register_buffer("order", torch.randperm(8))
+        network.register_buffer("order", torch.randperm(8), persistent=False)
         network.last.register_forward_pre_hook(
             lambda _, given: given[0][:, network.get_buffer("order")]
         )

@@ -45,9 +45,17 @@ def participant(keys: Path) -> Participant:
 
 
 def invitation(
-    key: OwnKey | None = TRAINER, job: FitJob = JOB, age_s: float = 0.0, client: str = "shop"
+    key: OwnKey | None = TRAINER,
+    job: FitJob = JOB,
+    age_s: float = 0.0,
+    client: str = "shop",
+    *,
+    checks_data: bool = False,
 ) -> FitInvite:
-    return sign_invitation(Terms(job=job, clients=(client,), signed_at_s=time.time() - age_s), key)
+    terms = Terms(
+        job=job, clients=(client,), signed_at_s=time.time() - age_s, checks_data=checks_data
+    )
+    return sign_invitation(terms, key)
 
 
 def deliver(

@@ -6,6 +6,7 @@ import json
 import signal
 import subprocess
 import sys
+from contextlib import nullcontext
 from pathlib import Path
 from typing import Any
 
@@ -28,6 +29,7 @@ from drlctl.runtime.errors import (
 from drlctl.runtime.host.child import Process
 from drlctl.runtime.messages import DataSpec, FitJob, NetworkSpec, RoundRecord
 from drlctl.runtime.node.launch import RunningNodes
+from drlctl.workflows.jobs import fitting
 from drlctl.workflows.jobs.fit_checks import check_data, resolve_job
 from drlctl.workflows.jobs.fitting import explain_resuming, fit, resume
 from drlctl.workflows.jobs.run_jobs import raise_if_node_ended
@@ -217,6 +219,29 @@ def test_an_interrupted_run_says_how_to_resume_it(tmp_path: Path) -> None:
     (tmp_path / "early" / "nodes" / "one" / "cloud").mkdir(parents=True)
     (tmp_path / "early" / "nodes" / "one" / "cloud" / "records.json").touch()
     assert f"--resume {tmp_path / 'early'}` continues from there" in explain_resuming(unfinished[0])
+
+
+def test_a_later_job_of_an_older_run_keeps_the_layout_of_its_checkpoint(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Version 0.4.0 stored no facts for it. A job without a checkpoint is built anew."""
+    folder = create_run(tmp_path, load_scenario("calm"), command=["drlctl"], seeds=[0], name="old")
+    first, _ = resolve_job(FitJob(name="first"))
+    jobs = (first, FitJob(name="begun"), FitJob(name="waiting"))
+    (folder.path / JOBS_NAME).write_bytes(msgspec.json.encode(jobs))
+    (folder.nodes / "begun" / "cloud").mkdir(parents=True)
+    (folder.nodes / "begun" / "cloud" / "rounds.json").touch()
+
+    def begin_the_last(_nodes: object, ledger: FitLedger, *rest: Any) -> None:
+        assert [job.facts for job in ledger.remaining] == [first.facts, first.facts, None]
+        rest[-1](resolve_job(ledger.remaining[-1])[0])
+
+    monkeypatch.setattr(fitting, "launch_nodes", lambda *_, **__: nullcontext())
+    monkeypatch.setattr(fitting, "ensure_models", lambda _: [])
+    monkeypatch.setattr(fitting, "warm_up", lambda *_: None)
+    monkeypatch.setattr(fitting, "run_remaining", begin_the_last)
+    resume(folder.path, lambda text, share: None, lambda run: None)
+    assert all(job.facts for job in fitting.read_jobs(folder))
 
 
 @pytest.mark.long

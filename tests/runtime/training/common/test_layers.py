@@ -3,18 +3,17 @@
 from __future__ import annotations
 
 import numpy as np
-import pytest
 import torch
 from torch import nn
 
 from drlctl.runtime.artifacts.examples import Examples
-from drlctl.runtime.errors import InvalidModel
-from drlctl.runtime.messages import LocalSpec
+from drlctl.runtime.messages import LocalSpec, ModelFacts, TensorSpec
 from drlctl.runtime.models.networks.compact import compact_cnn
 from drlctl.runtime.models.networks.digits import digits_cnn
 from drlctl.runtime.training.common import flat
-from drlctl.runtime.training.common.layers import freeze_lowest_layers, list_layer_names
+from drlctl.runtime.training.common.layers import list_layer_names
 from drlctl.runtime.training.common.local import LocalTrainer
+from drlctl.runtime.training.common.watched_step import WatchedStep
 
 
 def network(num_classes: int, seed: int) -> nn.Sequential:
@@ -42,7 +41,7 @@ def test_the_base_is_reused_and_never_moves() -> None:
     The vector has only the head.
     """
     base, student = network(5, seed=1), network(2, seed=1)
-    freeze_lowest_layers(student, 1)
+    student[0].requires_grad_(requires_grad=False)
     start = flat.to_vector(student)
     assert start.size == 18
     result = LocalTrainer(student, drawn_examples(), LocalSpec(learning_rate=0.1)).run(start, 20)
@@ -72,5 +71,13 @@ def test_layers_are_counted_from_below_through_wrappers_and_lists() -> None:
         "network.heads.0",
         "network.heads.1",
     )
-    with pytest.raises(InvalidModel, match="leave nothing to train"):
-        freeze_lowest_layers(network(2, seed=1), 2)
+
+
+def test_early_exits_do_not_count_among_the_lowest_layers() -> None:
+    staged = digits_cnn(stages=[[[2, 1]], [[3, 1]]], exits=[[1, 0], [2, 0]])
+    image = TensorSpec(shape=(1, 1, 64, 64), dtype="uint8")
+    facts = ModelFacts(version="", input=image, outputs=(0, 1))
+    batch = torch.randint(256, (2, 1, 64, 64), dtype=torch.uint8)
+    step = WatchedStep(staged, facts, batch, "staged")
+    assert step.list_layers() == ["network.stages.0", "network.stages.1", "network.heads.1"]
+    assert step.trained_outputs == ((0, False), (1, False))

@@ -173,7 +173,7 @@ def test_a_job_starts_without_a_client_that_never_finishes_loading(
     fake: Any = SimpleNamespace(job=own_job(2), _clients=("hung", "sound"), _invite=invite)
     fake._server = "edge"
     fake._sessions = {"edge": SimpleNamespace(receive=lambda _: None)}
-    clients = session.FitSession.enrol(fake)
+    clients = session.FitSession._await_clients(fake, fake._clients, checks_data=True).values()
 
     assert [(one.edge, one.ready) for one in clients] == [("edge", None), ("edge", ready)]
     assert clock.now_s == over_at_s
