@@ -17,7 +17,7 @@ from drlctl.runtime.messages.health import Problem
 RESTARTS_S, MAX_RESTARTS = 900.0, 3
 """MAX_RESTARTS restarts within RESTARTS_S are a problem.
 
-A restart for the settings of a release does not count.
+A restart that comes with another release, as after an update of the machine, does not count.
 """
 OVERLAP_S = 5.0
 """The last report of an ended process may arrive so much later than the first of the next."""

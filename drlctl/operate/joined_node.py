@@ -9,11 +9,11 @@ the cloud. The site's configuration is a scenario as text, and comes with each r
     2. The node starts with the settings of an empty configuration, and loads its first release.
     3. If that release gives other settings, the node raises OtherConfiguration. `run_node` then
        makes it anew, in the same process.
-    4. If a later release or membership changes the settings, the node finishes its requests, and
-       the whole process starts again.
-    5. On SIGTERM the node finishes its requests. An ephemeral machine then leaves the site.
-The node's release loader (runtime/node/workers/release_loader.py) notices other settings by
-`SiteConfigurator.fits`, and calls `restart`.
+    4. If a later release changes the settings, the node's release loader
+       (runtime/node/workers/release_loader.py) applies them in place.
+    5. If a membership gives an edge its first cloud or takes its last, the node finishes its
+       requests, and the whole process starts again.
+    6. On SIGTERM the node finishes its requests. An ephemeral machine then leaves the site.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ import contextlib
 import os
 import signal
 import sys
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager
 from functools import partial
 from pathlib import Path
@@ -39,7 +39,7 @@ from drlctl.runtime.host.extras import require
 from drlctl.runtime.host.logs import log_state
 from drlctl.runtime.host.signals import Terminated
 from drlctl.runtime.inference.providers import BackendConfig
-from drlctl.runtime.messages import TIERS, Tier
+from drlctl.runtime.messages import TIERS, Outcome, Tier
 from drlctl.runtime.messages.health import Condition
 from drlctl.runtime.node.config import NodeConfig
 from drlctl.runtime.node.workers.fork_server import FORK_SERVER
@@ -54,6 +54,7 @@ from drlctl.site.site_config import parse_site_config, read_limits
 if TYPE_CHECKING:
     from drlctl.envs.scenario import Scenario
     from drlctl.monitoring.http_status import PagesConfig
+    from drlctl.monitoring.traces import Traces
 
 DEVICE_HTTP = "127.0.0.1:8000"
 DEVICE_KEYS = (
@@ -72,7 +73,7 @@ def make_node_config(folder: Path, machine: Machine, site_config: str = "") -> N
     """The configuration of a machine's node, with the site's configuration. Raises InvalidConfig.
 
     Its servers and the address of its controller may change while it runs.
-    A node gets only the settings that it reads, so it does not start again when others change.
+    A node gets only the settings that it reads, so it stays as it is when others change.
     """
     scenario = parse_site_config(site_config)
     membership = machine.membership
@@ -105,19 +106,18 @@ def make_node_config(folder: Path, machine: Machine, site_config: str = "") -> N
         controller=machine.controller,
         store_dir=str(folder / "files"),
         allowed_policies=allowed_code if is_device else (),
-        training=_make_training_access(folder, options, scenario, is_device=is_device),
+        training=_make_training_access(folder, options, is_device=is_device),
     )
     if is_device:
         return _add_device_settings(config, folder, machine, scenario)
     return config
 
 
-def _make_training_access(
-    folder: Path, options: NodeOptions, scenario: Scenario, *, is_device: bool
-) -> TrainingAccess:
+def _make_training_access(folder: Path, options: NodeOptions, *, is_device: bool) -> TrainingAccess:
     """The code and the data that training jobs may use on this machine.
 
-    The code of --allow-policy is allowed as a job's strategy only on a server.
+    The code of --allow-policy is allowed as a job's strategy only on a server. Whether the data
+    are private is one of the site's limits.
     """
     data = options.data or {}
     allowed_code = options.allowed_policies or ()
@@ -129,7 +129,6 @@ def _make_training_access(
         own_data=tuple(name for name, path in data.items() if name != path),
         state_dir=str(folder / "jobs"),
         train_on=options.train_on or "",
-        private=scenario.fit.data.private,
     )
 
 
@@ -190,14 +189,16 @@ class SiteConfigurator:
     It implements Configurator (runtime/node/workers).
     """
 
-    def __init__(self, member: RunningMember) -> None:
+    def __init__(self, member: RunningMember, *, exit_with_parent: bool) -> None:
         self._member = member
+        self._exit_with_parent = exit_with_parent
+        self._traces: Traces | None = None
         self._folder = member.folder
         self._machine = member.machine
         """The machine as it was when the process started."""
-        self.config = make_node_config(self._folder, self._machine)
+        self.config = self.make_config("")
         self.number = 0
-        """The number of the release from which `config` was made; 0 for the defaults."""
+        """The number of the release whose configuration the node started with; 0 for none."""
         self.has_stopped_node = False
         """Whether the process has stopped its own node, to start again or as it is dismissed."""
 
@@ -216,10 +217,15 @@ class SiteConfigurator:
         """The condition of the machine."""
         return self._member.condition
 
-    def fits(self, site_config: str) -> bool:
-        """Whether this site configuration gives the node its present configuration.
+    @property
+    def on_outcome(self) -> Callable[[Outcome], None] | None:
+        """Gets each outcome, if the device sends traces."""
+        return self._traces.add if self._traces is not None else None
 
-        Raises DrlctlError if the node could not start with it.
+    def make_config(self, site_config: str) -> NodeConfig:
+        """The node's configuration under this configuration of its site.
+
+        Raises DrlctlError if the node could not run with it.
         """
         config = make_node_config(self._folder, self._machine, site_config)
         if config.discover or config.announce:
@@ -229,7 +235,22 @@ class SiteConfigurator:
             from drlctl.monitoring.traces import resolve_endpoint
 
             resolve_endpoint(config.traces_url)
-        return config == self.config
+        return replace(config, exit_with_parent=self._exit_with_parent)
+
+    def use(self, config: NodeConfig) -> None:
+        """Take up a configuration, and send traces as it says."""
+        self.close()
+        self.config = config
+        if config.traces_url:
+            from drlctl.monitoring.traces import Traces
+
+            self._traces = Traces(config.traces_url, config.name, config.max_traces_per_s)
+
+    def close(self) -> None:
+        """Send the last traces."""
+        if self._traces is not None:
+            self._traces.close()
+            self._traces = None
 
     read_limits = staticmethod(read_limits)
 
@@ -249,13 +270,9 @@ class SiteConfigurator:
             address for address in self._machine.options.servers or () if address in self.upstreams
         )
         has_cloud = self.config.tier == "edge" and bool(self.upstreams)
-        if (listed, has_cloud) != (self.config.other_edges, bool(self.config.upstream)):
-            self.restart()
-
-    def restart(self) -> None:
-        """Let the node finish its requests and end. Any thread may call it."""
-        if not self.has_stopped_node:
-            log_state("the node starts again", {"reason": "its settings or its cloud have changed"})
+        has_changed = (listed, has_cloud) != (self.config.other_edges, bool(self.config.upstream))
+        if has_changed and not self.has_stopped_node:
+            log_state("the node starts again", {"reason": "its servers have changed"})
             self._stop_node()
 
     def _stop_node(self) -> None:
@@ -263,21 +280,19 @@ class SiteConfigurator:
             self.has_stopped_node = True
             os.kill(os.getpid(), signal.SIGTERM)
 
-    def run_node(self, *, exit_with_parent: bool) -> int:
+    def run_node(self) -> int:
         """Run the node with the configuration of its first release, and return the exit code."""
         while True:
             try:
-                return self._serve(replace(self.config, exit_with_parent=exit_with_parent))
+                return self._serve()
             except OtherConfiguration as other:
-                self.config = make_node_config(
-                    self._folder, self._machine, other.release.site_config
-                )
+                self.use(self.make_config(other.release.site_config))
                 self.number = other.release.number
 
-    def _serve(self, config: NodeConfig) -> int:
+    def _serve(self) -> int:
         pages = configure_pages(self._folder, self._machine)
         make_frontend = None
-        if config.tier == "device" and pages is not None:
+        if self.config.tier == "device" and pages is not None:
             from drlctl.frontends.http.frontend import HttpFrontend
 
             make_frontend = partial(
@@ -285,14 +300,7 @@ class SiteConfigurator:
                 controller=self._machine.options.live_page or "",
                 controls=self._machine.options.controls or "",
             )
-        if not config.traces_url:
-            return serve(config, pages, None, make_frontend, configurator=self)
-        from drlctl.monitoring.traces import Traces
-
-        with contextlib.closing(
-            Traces(config.traces_url, config.name, config.max_traces_per_s)
-        ) as traces:
-            return serve(config, pages, traces.add, make_frontend, configurator=self)
+        return serve(self.config, pages, make_frontend, configurator=self)
 
 
 def get_http_address(machine: Machine) -> str:
@@ -334,14 +342,14 @@ def run_machine(
     `beside` is entered once this process owns the folder and may start threads. Raises
     InvalidConfig, also if the node runs already.
 
-    If a new membership or release changes its configuration, the node finishes its requests, and
+    If a new membership changes its configuration, the node finishes its requests, and
     this program starts again.
     Raises NotAllowed if the controller refuses an ephemeral machine.
     """
     # A device listens without keys, and uses these towards other hosts.
     os.environ["DRLCTL_KEYS"] = str(folder / "keys")
     member = RunningMember(folder, machine)
-    configurator = SiteConfigurator(member)
+    configurator = SiteConfigurator(member, exit_with_parent=exit_with_parent)
     if machine.options.code_dir:
         sys.path.append(machine.options.code_dir)
 
@@ -350,11 +358,12 @@ def run_machine(
         contextlib.closing(FORK_SERVER),
         occupy(folder, f"the node of {folder} runs already; `drlctl status` shows it"),
         beside,
+        contextlib.closing(configurator),
         _leave_when_stopped(member, configurator),
         contextlib.closing(Follower(member, configurator.follow_membership)),
     ):
         try:
-            code = configurator.run_node(exit_with_parent=exit_with_parent)
+            code = configurator.run_node()
         except BaseException:  # a node that is still starting ends on SIGTERM with an exception
             if not configurator.has_stopped_node:
                 raise

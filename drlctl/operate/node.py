@@ -20,7 +20,6 @@ from drlctl.runtime.artifacts.manifest import load_manifest
 from drlctl.runtime.core.policy import Fallback
 from drlctl.runtime.errors import DrlctlError
 from drlctl.runtime.host.logs import configure
-from drlctl.runtime.messages import Outcome
 from drlctl.runtime.node.config import NodeConfig
 from drlctl.runtime.node.process import Frontend, read_config_option, run_node
 from drlctl.runtime.node.workers.release_loader import Configurator
@@ -32,7 +31,6 @@ if TYPE_CHECKING:
 def serve(
     config: NodeConfig,
     pages: PagesConfig | None = None,
-    on_outcome: Callable[[Outcome], None] | None = None,
     make_frontend: Callable[[PagesConfig, Health], Frontend] | None = None,
     configurator: Configurator | None = None,
 ) -> int:
@@ -41,7 +39,7 @@ def serve(
     The fallback of a device is the queue price if it has a release or a cost model, otherwise
     device-only.
 
-    `pages`: its status pages; None for none. `on_outcome` gets each request's outcome.
+    `pages`: its status pages; None for none.
     `make_frontend`: serves the pages, and requests too. `configurator`: on a site, it makes the
     node's configuration from the site configuration in each release.
     """
@@ -53,9 +51,7 @@ def serve(
         policies = PolicyLoader(config)
     # Neither a page nor systemd asks for the node's health.
     if pages is None and not is_supervised():
-        return run_node(
-            config, fallback, on_outcome=on_outcome, policies=policies, configurator=configurator
-        )
+        return run_node(config, fallback, policies=policies, configurator=configurator)
     # Only nodes with pages or a watchdog need it.
     from drlctl.monitoring.node_metrics import NodeHealth
 
@@ -73,7 +69,6 @@ def serve(
             fallback,
             health=health,
             frontend=frontend,
-            on_outcome=on_outcome,
             policies=policies,
             configurator=configurator,
         )

@@ -43,6 +43,7 @@ from drlctl.policy.named_policies import NamedPolicy, NamedPolicyProcess, find_a
 from drlctl.runtime.artifacts.losses import DEFAULT_ALLOWANCE, Allowance
 from drlctl.runtime.artifacts.manifest import Manifest
 from drlctl.runtime.core.policy import OwnDecision
+from drlctl.runtime.core.topology import Topology
 from drlctl.runtime.energy.model import ComputePower
 from drlctl.runtime.errors import InvalidBundle, InvalidDecision, InvalidInput
 from drlctl.runtime.inference.calibration import EscalationRates
@@ -262,6 +263,7 @@ class PolicyLoader:
         allowance: Allowance = DEFAULT_ALLOWANCE,
         *,
         measured_power: ComputePower | None = None,
+        decision_budget_s: float = Topology().decision_budget_s,
     ) -> RunningPolicy:
         """Make a released policy ready. One that is already running keeps its state.
 
@@ -273,24 +275,30 @@ class PolicyLoader:
             max_drift: The factor between measured and expected times at which drift begins.
             allowance: The lossy choices that the owner permits.
             measured_power: If given, it replaces the power of computing in the policy's cost model.
+            decision_budget_s: The longest wait for the decision of a class or an agent.
 
         Raises:
             DrlctlError: The policy is damaged, is not allowed on this device, or is for another
                 model.
         """
-        key = (policy_spec, *files, manifest.version, max_drift, allowance)
+        key = (policy_spec, *files, manifest.version, max_drift, allowance, decision_budget_s)
         policy = open_policy(policy_spec, files)
         if measured_power is not None:
             policy = policy.change_costs(compute_power=measured_power)
 
         running = self._running.get(key)
         if running is None:
-            running = self._start(policy, manifest, max_drift, allowance)
+            running = self._start(policy, manifest, max_drift, allowance, decision_budget_s)
             self._running[key] = running
         return running
 
     def _start(
-        self, policy: ModelPolicy, manifest: Manifest, max_drift: float, allowance: Allowance
+        self,
+        policy: ModelPolicy,
+        manifest: Manifest,
+        max_drift: float,
+        allowance: Allowance,
+        decision_budget_s: float,
     ) -> RunningPolicy:
         """Check a policy against its model, and start it."""
         if policy.cost_model.model != manifest.model:
@@ -308,9 +316,7 @@ class PolicyLoader:
             named_policy = NamedPolicy(policy.policy_spec, all_decisions, action_set)
         elif policy.policy_spec:
             target = find_allowed(policy.policy_spec, self._config.allowed_policies)
-            named_policy = NamedPolicyProcess(
-                target, all_decisions, action_set, self._config.topology.decision_budget_s
-            )
+            named_policy = NamedPolicyProcess(target, all_decisions, action_set, decision_budget_s)
 
         running = RunningPolicy(policy, max_drift, named_policy)
         running.keep_to(manifest, allowance)

@@ -97,6 +97,10 @@ class Estimator:
         self.sizes = PayloadSizes(bytes_of)
         self._scheduler = scheduler
         self._tier = TIERS.index(spec.tier)
+        self.configure(spec)
+
+    def configure(self, spec: NodeSpec) -> None:
+        """Use these settings from now on."""
         self._slowdowns = dict(zip(TIERS[self._tier + 1 :], spec.upstream_slowdowns, strict=False))
 
     def update(

@@ -216,8 +216,10 @@ class ReleaseLoaded(msgspec.Struct, frozen=True, kw_only=True):
     """
     limits: RequestLimits = DEFAULT_LIMITS
     """The limits of a node that starts with this release."""
-    needs_restart: bool = False
-    """Whether the release gives the node another configuration."""
+    settings: object = None
+    """The node's configuration under this release; None if releases do not change it."""
+    has_applied_settings: bool = False
+    """Whether the node has that configuration now."""
     error: str = ""
     """Why the release has failed.
 
@@ -409,6 +411,8 @@ class LoadRelease(msgspec.Struct, frozen=True, kw_only=True):
     """Fetch a release from the controller, verify it, and make its models and its policy ready."""
 
     ref: ReleaseRef
+    applies_settings: bool = False
+    """Whether the node then takes the configuration of this release."""
 
 
 class CancelLoad(msgspec.Struct, frozen=True, kw_only=True):
@@ -425,8 +429,6 @@ class KeepRelease(msgspec.Struct, frozen=True, kw_only=True):
     """Keep a release for the node's next start."""
 
     ref: ReleaseRef
-    restarts: bool = False
-    """Whether the node then starts again, to get the configuration of this release."""
 
 
 class DropModel(msgspec.Struct, frozen=True, kw_only=True, tag=True):

@@ -88,9 +88,25 @@ class NodeMachine:
         self._features: list[Extension | RequestHook[Any]] = []
         self._extensions: list[Extension] = []
 
+    def configure(self, spec: NodeSpec) -> None:
+        """Use these settings from now on. The unfinished requests stay."""
+        self.spec = spec
+        self.pipeline.configure(spec)
+        self._own_speeds = replace(self._own_speeds, cores=spec.cores, time_factor=spec.time_factor)
+
     def plug(self, *features: Extension | RequestHook[Any]) -> None:
         """Add features. They are called in this order."""
         self._features += features
+        self._index_features()
+
+    def unplug(self, kind: type[Feature]) -> Feature | None:
+        """Remove the feature of this class, and return it; None if the node has none."""
+        feature = next((each for each in self._features if isinstance(each, kind)), None)
+        self._features = [each for each in self._features if each is not feature]
+        self._index_features()
+        return feature
+
+    def _index_features(self) -> None:
         self._extensions = [each for each in self._features if isinstance(each, Extension)]
         self.pipeline.hooks = Hooks(
             [each for each in self._features if isinstance(each, RequestHook)]

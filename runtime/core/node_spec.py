@@ -1,4 +1,4 @@
-"""The constant properties of a node, and the models that it serves."""
+"""The properties of a node, and the models that it serves."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ from drlctl.runtime.transport.codecs.payload import Payload, pack
 
 
 class NodeSpec(msgspec.Struct, frozen=True, kw_only=True):
-    """Properties of a node that do not change while it runs."""
+    """Properties of a node that only a release of other settings changes."""
 
     name: str
     tier: Tier

@@ -84,6 +84,15 @@ class Pipeline:
         self._counters = counters
         self._out = out
 
+    def configure(self, spec: NodeSpec) -> None:
+        """Use these settings from now on. The unfinished requests stay."""
+        self._spec = spec
+        self.scheduler.configure(spec)
+        self.estimator.configure(spec)
+        self.usage = TenantUsage(spec.tenancy, spec.max_input_bytes)
+        for request in self.requests.values():
+            self.usage.get_usage(request.tenant).add(request.input_bytes)
+
     # ------------------------------------------------------------ requests
 
     def explain_no_room(self, tenant: str, input_bytes: int) -> str | None:

@@ -188,6 +188,7 @@ class PolicyStore(Protocol):
         *,
         allowance: Allowance,
         measured_power: ComputePower | None,
+        decision_budget_s: float,
     ) -> DevicePolicy:
         """Make a released policy ready.
 
@@ -199,6 +200,7 @@ class PolicyStore(Protocol):
                 heuristic decides in place of a bundle.
             allowance: The lossy choices that the owner permits.
             measured_power: If given, it replaces the power of computing in the policy's cost model.
+            decision_budget_s: The longest wait for the decision of a class or an agent.
 
         Raises:
             DrlctlError: The policy is damaged, not allowed on this device, or for another model.

@@ -75,9 +75,13 @@ class Radio:
     """The radio of one device, idle at first."""
 
     def __init__(self, power: RadioPower) -> None:
+        self._free_at_s = IDLE_SINCE_EVER
+        self.configure(power)
+
+    def configure(self, power: RadioPower) -> None:
+        """Use this power model from now on."""
         self.power = power
         self.has_memory = power.radio_states.has_memory
-        self._free_at_s = IDLE_SINCE_EVER
 
     def restart(self) -> None:
         """Reset to idle, as at the start of an episode."""

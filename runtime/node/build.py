@@ -1,4 +1,4 @@
-"""Builds the state machine of a node from its configuration.
+"""Builds the state machine of a node from its configuration, and gives it another one in place.
 
 Live processes and the event-driven simulator both use it.
 """
@@ -12,6 +12,7 @@ import secrets
 from collections.abc import Callable
 
 import msgspec
+from msgspec.structs import replace
 
 from drlctl.runtime.core.device.ledger import Ledger
 from drlctl.runtime.core.device.machine import DeviceMachine
@@ -24,7 +25,8 @@ from drlctl.runtime.core.peers.edge_choice import EdgeChoice
 from drlctl.runtime.core.peers.table import Peers
 from drlctl.runtime.core.policy import Fallback
 from drlctl.runtime.core.server import ServerMachine
-from drlctl.runtime.errors import InvalidConfig
+from drlctl.runtime.core.topology import TierConfig, Topology
+from drlctl.runtime.energy.model import ComputePower, RadioPower
 from drlctl.runtime.inference.providers import MAX_BACKEND_WORKERS
 from drlctl.runtime.messages import TIERS
 from drlctl.runtime.node.config import NodeConfig
@@ -76,13 +78,16 @@ class NodeDependencies(msgspec.Struct, frozen=True, kw_only=True):
     read: ReadPrediction = read_prediction
     """Device only: reads the prediction from the output of an exit."""
     ledger: Ledger | None = None
+    measured_power: ComputePower | None = None
+    """Device only: what its energy counters have measured, if it has any."""
 
 
 def build_machine(config: NodeConfig, dependencies: NodeDependencies) -> Machine:
     """The state machine of a node."""
     downstream = Downstream(dependencies.bytes_of, config.topology.telemetry_period_s)
+    first = next(iter(dependencies.models))
     node = NodeMachine(
-        _build_spec(config, dependencies),
+        _build_spec(config, dependencies, first.full_reference_s),
         dependencies.models,
         _build_peers(config, dependencies),
         downstream,
@@ -92,38 +97,29 @@ def build_machine(config: NodeConfig, dependencies: NodeDependencies) -> Machine
 
 def assemble(node: NodeMachine, config: NodeConfig, dependencies: NodeDependencies) -> Machine:
     """Make a node a device or a server, and plug in the features that its configuration enables."""
-    topology = config.topology
-    tier = config.machine
-    power = (topology.compute_power, topology.radio_power) if config.tier == "device" else None
+    topology = _use_measured_power(config, dependencies)
     participant = Participant(
-        Ports(node.spec, node.peers, node.down, power),
+        Ports(node.spec, node.peers, node.down, _find_power(config, topology)),
         node.spec.slowdown,
         dependencies.read_invitation,
     )
-    releases = Releases(
-        node, dependencies.release or HeldRelease(None, node.models.in_use, limits=config.limits)
-    )
+    first = dependencies.release or HeldRelease(None, node.models.in_use, limits=config.limits)
+    releases = Releases(node, first, config)
     node.plug(Training(participant), releases, Service(node, releases))
-    if tier.cache is not None:
-        node.plug(RequestCache(tier.cache, node))
     if config.tier != "device":
         node.plug(ServerReports(node, releases, config.controller))
+        _plug_reuse(node, config.machine)
         return ServerMachine(node, has_controller=bool(config.controller))
 
     edges = None
     if config.upstreams or config.finds_edges:
-        link_to = (
-            (lambda edge: topology.get_uplink(config.name, edge).name)
-            if topology.routing != "home"
-            else None
-        )
         edges = EdgeChoice(
             config.name,
             node.models.versions,
             node.peers,
             config.upstreams,
             dependencies.trusts,
-            link_to=link_to,
+            link_to=_name_links(config),
         )
 
     policies = Policies(releases)
@@ -139,29 +135,86 @@ def assemble(node: NodeMachine, config: NodeConfig, dependencies: NodeDependenci
     device.observer.job = participant
     auditor = Auditor(device)
     node.plug(auditor, DeviceReports(device, releases, policies, auditor, config))
-    if tier.filter is not None:
-        node.plug(FrameFilter(Streams(tier.filter), node))
+    _plug_reuse(node, config.machine)
     return device
 
 
-def _build_spec(config: NodeConfig, dependencies: NodeDependencies) -> NodeSpec:
-    """The node's constant properties.
+def configure_machine(
+    machine: Machine, config: NodeConfig, dependencies: NodeDependencies, full_reference_s: float
+) -> None:
+    """Give a running machine the settings that `build_machine` would give a new one.
 
-    Raises InvalidConfig if it would have to compute faster than this host.
+    It keeps its requests, its connections and what it has measured. `full_reference_s` is the time
+    of its first model on this host. Raises like `NodeConfig.compute_slowdown`.
     """
+    node = machine.node
+    topology = _use_measured_power(config, dependencies)
+    spec = _build_spec(config, dependencies, full_reference_s)
+    node.configure(replace(spec, instance=node.spec.instance))
+    node.down.configure(topology.telemetry_period_s)
+    node.get_feature(Training).participant.configure(spec.slowdown, _find_power(config, topology))
+    _plug_reuse(node, config.machine)
+
+    connections = [peer.connection for peer in node.peers.active]
+    if isinstance(machine, DeviceMachine):
+        machine.configure(topology)
+        if machine.edges is not None:
+            machine.edges.configure(_name_links(config))
+            connections += machine.edges.connections
+    for connection in connections:
+        connection.configure(topology.telemetry_period_s, topology.silence_s, _name_sender(config))
+
+
+def _plug_reuse(node: NodeMachine, tier: TierConfig) -> None:
+    """Plug in the cache and the frame filter. One whose settings stay keeps its responses."""
+    cache = node.unplug(RequestCache)
+    if tier.cache is not None:
+        node.plug(cache if cache and cache.config == tier.cache else RequestCache(tier.cache, node))
+
+    frames = node.unplug(FrameFilter)
+    if tier.filter is not None and node.spec.tier == "device":
+        is_same = frames is not None and frames.streams.config == tier.filter
+        node.plug(frames if frames and is_same else FrameFilter(Streams(tier.filter), node))
+
+
+def _use_measured_power(config: NodeConfig, dependencies: NodeDependencies) -> Topology:
+    """The topology, in which a measured power replaces the default one."""
+    if config.measures_power and dependencies.measured_power is not None:
+        return replace(config.topology, compute_power=dependencies.measured_power)
+    return config.topology
+
+
+def _find_power(config: NodeConfig, topology: Topology) -> tuple[ComputePower, RadioPower] | None:
+    """The power models by which a device counts the energy of training; None on a server."""
+    if config.tier == "device":
+        return topology.compute_power, topology.radio_power
+    return None
+
+
+def _name_links(config: NodeConfig) -> Callable[[str], str] | None:
+    """The `link_to` of a device's EdgeChoice."""
+    if config.topology.routing == "home":
+        return None
+    return lambda edge: config.topology.get_uplink(config.name, edge).name
+
+
+def _name_sender(config: NodeConfig) -> str | None:
+    """The node's name in its pings, if its peers need that to choose the link to emulate."""
+    topology = config.topology
+    return config.name if topology.has_named_nodes or topology.has_direct_route else None
+
+
+def _build_spec(
+    config: NodeConfig, dependencies: NodeDependencies, full_reference_s: float
+) -> NodeSpec:
+    """The node's properties. Raises like `NodeConfig.compute_slowdown`."""
     tier, *upstreams = map(config.topology.tier, TIERS[TIERS.index(config.tier) :])
-    first = next(iter(dependencies.models))
-    # the slowdown of the usual machine of this tier, then of each upstream tier
-    slowdowns = [
-        1.0 if dependencies.is_profiled else one.compute_slowdown(first.full_reference_s)
-        for one in (tier, *upstreams)
-    ]
-    slowdown = slowdowns[0] * config.topology.get_group(config.tier, config.name).time_factor
-    if slowdown < 1 and not dependencies.is_profiled:
-        raise InvalidConfig(
-            f"{config.name} would compute {1 / slowdown:.3g} times as fast as this host, which"
-            f" cannot be emulated; raise its time_factor or topology.{config.tier}.full_model_s"
-        )
+    if dependencies.is_profiled:
+        slowdown = config.time_factor
+        upstream_slowdowns = (1.0,) * len(upstreams)
+    else:
+        slowdown = config.compute_slowdown(full_reference_s)
+        upstream_slowdowns = tuple(one.compute_slowdown(full_reference_s) for one in upstreams)
 
     kind = "uplink" if config.tier == "device" else "wan"
     is_emulated = any(
@@ -174,7 +227,7 @@ def _build_spec(config: NodeConfig, dependencies: NodeDependencies) -> NodeSpec:
         host=platform.node(),
         processor=dependencies.processor,
         slowdown=slowdown,
-        time_factor=slowdown / slowdowns[0],
+        time_factor=config.time_factor,
         has_emulated_link=bool(config.upstreams or config.finds_edges) and is_emulated,
         has_fixed_times=tier.emulated or slowdown > 1 or dependencies.is_profiled,
         cores=config.machine.choose_cores(dependencies.host_cores),
@@ -184,7 +237,7 @@ def _build_spec(config: NodeConfig, dependencies: NodeDependencies) -> NodeSpec:
         tenancy=tier.tenancy,
         batching=tier.batching,
         fixed_fractions=dependencies.fixed_fractions,
-        upstream_slowdowns=tuple(slowdowns[1:]),
+        upstream_slowdowns=upstream_slowdowns,
         instance=secrets.token_hex(8),
     )
 
@@ -193,7 +246,6 @@ def _build_peers(config: NodeConfig, dependencies: NodeDependencies) -> Peers:
     if not config.upstreams and not config.finds_edges:
         return Peers()
     topology = config.topology
-    sender = config.name if topology.has_named_nodes or topology.has_direct_route else None
     has_choice = (len(config.upstreams) > 1 or config.finds_edges) and not dependencies.is_profiled
 
     # with a choice, the connection is a placeholder without an address, until EdgeChoice has the
@@ -205,6 +257,6 @@ def _build_peers(config: NodeConfig, dependencies: NodeDependencies) -> Peers:
             topology.silence_s,
             address.encode(),
             dependencies.bytes_of,
-            sender,
+            _name_sender(config),
         )
     )

@@ -143,6 +143,35 @@ class NodeConfig(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_field
         """The topology's settings for this node."""
         return self.topology.get_machine(self.tier, self.name)
 
+    def compute_slowdown(self, full_reference_s: float) -> float:
+        """The node's emulated slowdown, for a first model that takes this long on this host.
+
+        Raises InvalidConfig if it would have to compute faster than this host.
+        """
+        of_tier = self.topology.tier(self.tier).compute_slowdown(full_reference_s)
+        slowdown = of_tier * self.time_factor
+        if slowdown < 1:
+            raise InvalidConfig(
+                f"{self.name} would compute {1 / slowdown:.3g} times as fast as this host, which"
+                f" cannot be emulated; raise its time_factor or topology.{self.tier}.full_model_s"
+            )
+        return slowdown
+
+    @property
+    def time_factor(self) -> float:
+        """How many times as long as the usual machine of its tier the node takes to compute."""
+        return self.topology.get_group(self.tier, self.name).time_factor
+
+    def find_emulated_slowdown(self, full_reference_s: float) -> float | None:
+        """The slowdown of the usual machine of its tier; None if the node's speed is its own.
+
+        Raises like `compute_slowdown`.
+        """
+        slowdown = self.compute_slowdown(full_reference_s)
+        if slowdown > 1 or self.time_factor != 1:
+            return slowdown / self.time_factor
+        return None
+
     def open_store(self) -> ArtifactStore:
         """The store for the files of releases."""
         return ArtifactStore(Path(self.store_dir or get_cache_dir() / "fetched"), self.store_bytes)

@@ -78,6 +78,7 @@ def build_dependencies(
             first.moved_to,
             first.limits,
             first.error[:MAX_ERROR_CHARS],
+            first.settings,
         )
 
     return NodeDependencies(

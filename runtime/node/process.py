@@ -58,7 +58,7 @@ from drlctl.runtime.keys.keyring import Keyring, get_keys_dir
 from drlctl.runtime.media.images import Frame
 from drlctl.runtime.messages import Cancel, Outcome, StatusReport, Submit
 from drlctl.runtime.messages.health import Condition
-from drlctl.runtime.node.build import build_machine
+from drlctl.runtime.node.build import build_machine, configure_machine
 from drlctl.runtime.node.config import NodeConfig, load_node_config
 from drlctl.runtime.node.dependencies import build_dependencies, make_edge_trust
 from drlctl.runtime.node.emulation import EmulatedLinks
@@ -145,7 +145,6 @@ class NodeLoop:
         config: The node's configuration.
         fallback: Decides on a device when its policy does not.
         health: Follows the node for its probes and status pages.
-        on_outcome: Gets each outcome once it is sent. It must be quick.
         policies: None if the node runs no learned policy.
         configurator: None if releases do not change the node's configuration.
     """
@@ -156,7 +155,6 @@ class NodeLoop:
         fallback: Fallback | None = None,
         *,
         health: HealthObserver | None = None,
-        on_outcome: Callable[[Outcome], None] | None = None,
         policies: PolicyStore | None = None,
         configurator: Configurator | None = None,
     ) -> None:
@@ -164,7 +162,7 @@ class NodeLoop:
         self._configurator = configurator
         self._clouds = CloudChoice()
         self._health = health
-        self._on_outcome = on_outcome
+        self._on_outcome = configurator.on_outcome if configurator is not None else None
         self._announced: tuple[str, ...] = ()
         """Addresses of the edges that `_browser` has discovered on the local network."""
         self._in_keyring: tuple[str, ...] = ()
@@ -208,8 +206,8 @@ class NodeLoop:
             wake = self._waker.wake
 
             self._browser: Browser | None = None
-            if config.discover:
-                self._browser = stack.enter_context(closing(Browser(make_edge_trust(config), wake)))
+            self._announcer: Announcer | None = None
+            stack.callback(lambda: _close_all(self._browser, self._announcer))
             self._keyring: Keyring | None = None
             if config.edges_in_keyring:
                 self._keyring = Keyring(Path(config.keys or get_keys_dir()))
@@ -223,15 +221,15 @@ class NodeLoop:
             stack.callback(self._workers.close)  # first, because the loader may wait for it
 
             dependencies = build_dependencies(config, provision, fallback, self._releases.first())
-            if self._releases.power is not None:  # a measured power replaces the configured one
-                topology = replace(config.topology, compute_power=self._releases.power)
-                config = replace(config, topology=topology)
             self._ledger = load_ledger(Path(config.ledger)) if config.ledger else Ledger()
             """A device's accounts for its goals, and its audit results.
 
             The state machine changes them, and this loop saves them.
             """
-            self.machine = build_machine(config, replace(dependencies, ledger=self._ledger))
+            self._dependencies = replace(
+                dependencies, ledger=self._ledger, measured_power=self._releases.power
+            )
+            self.machine = build_machine(config, self._dependencies)
             self._start_saver(stack)
 
             self._allowed_keys = context.keyring
@@ -246,18 +244,45 @@ class NodeLoop:
             self._delays = stack.enter_context(closing(DelayLine(wake)))
             self._parent = Descriptor(sys.stdin.fileno()) if config.exit_with_parent else None
             self._connect()
-            if config.announce and context.keyring is not None:
-                stack.callback(Announcer(self.address, context.keyring.own).close)
+            self._start_discovery()
             self._stack = stack.pop_all()
 
     def _start_computing(self) -> None:
         """Let the worker process begin to take jobs."""
-        spec = self.machine.node.spec
-        emulated_slowdown = None
-        if spec.slowdown > 1 or spec.time_factor != 1:
-            emulated_slowdown = spec.slowdown / spec.time_factor  # that of the tier's usual machine
-        is_hurried = spec.tier != "device" and self._releases.has_resumed
+        first = next(iter(self.machine.node.models))
+        emulated_slowdown = self._config.find_emulated_slowdown(first.full_reference_s)
+        is_hurried = self._config.tier != "device" and self._releases.has_resumed
         self._workers.call(StartSlots(emulated_slowdown, is_hurried=is_hurried))
+
+    def _start_discovery(self) -> None:
+        """Begin to look for edges, or to announce this one, if the configuration says so."""
+        config = self._config
+        if config.discover and self._browser is None:
+            self._browser = Browser(make_edge_trust(config), self._waker.wake)
+        if config.announce and self._announcer is None and self._allowed_keys is not None:
+            self._announcer = Announcer(self.address, self._allowed_keys.own)
+
+    def _configure(self, config: NodeConfig) -> None:
+        """Take up a release's settings in place. The loader has applied them to the workers."""
+        assert self._configurator is not None, "it has made them"
+        self._config = config
+        self._on_outcome = self._configurator.on_outcome
+        self._sockets.silence_s = config.topology.silence_s
+        configure_machine(self.machine, config, self._dependencies, self._releases.full_reference_s)
+
+        self._links = EmulatedLinks(config)
+        self._links.throttle(self.machine.node.throttle_bytes_per_s)
+        self._delays.flush()  # or later messages could overtake those on the former links
+
+        if not (config.discover or config.announce):
+            # That takes too long for the event loop.
+            self._loop.run_in_executor(None, _close_all, self._browser, self._announcer)
+            self._browser = self._announcer = None
+            self._announced = ()
+            if config.finds_edges:
+                self._tell_edges()
+        self._start_discovery()
+        log_state("the node has applied other settings", {})
 
     def _start_saver(self, stack: ExitStack) -> None:
         """Start the thread that writes the ledger to the disk."""
@@ -595,7 +620,10 @@ class NodeLoop:
         self._waker.clear()
         self._has_worked = True
         while self._releases.done:
-            self._handle(replace(self._releases.done.popleft(), at_s=time.perf_counter()))
+            loaded = self._releases.done.popleft()
+            if loaded.has_applied_settings and isinstance(loaded.settings, NodeConfig):
+                self._configure(loaded.settings)
+            self._handle(replace(loaded, at_s=time.perf_counter()))
 
         while self._trainer.done:
             result = self._trainer.done.popleft()
@@ -790,7 +818,6 @@ def run_node(
     *,
     health: HealthObserver | None = None,
     frontend: Frontend | None = None,
-    on_outcome: Callable[[Outcome], None] | None = None,
     policies: PolicyStore | None = None,
     configurator: Configurator | None = None,
 ) -> int:
@@ -808,7 +835,6 @@ def run_node(
             config,
             fallback,
             health=health,
-            on_outcome=on_outcome,
             policies=policies,
             configurator=configurator,
         ) as node,
@@ -833,6 +859,11 @@ def run_node(
     # After a training job, collecting the objects of torch would delay the exit by a second.
     gc.freeze()
     return 0
+
+
+def _close_all(*parts: Browser | Announcer | None) -> None:
+    for part in filter(None, parts):
+        part.close()
 
 
 def _print_line(value: object) -> None:

@@ -61,7 +61,7 @@ class NodeSockets:
         self, context: Context, listen: str, permissions: Permissions, silence_s: float
     ) -> None:
         """`silence_s`: the silence after which a peer counts as lost."""
-        self._replace_after_s = silence_s + REPLACE_AFTER_S
+        self.silence_s = silence_s
         self.router = context.open_router(listen)
         self.poller = Poller([self.router])
         self._context = context
@@ -191,10 +191,11 @@ class NodeSockets:
         with_controller = at_s >= self._controller_look_at_s
         if with_controller:
             self._controller_look_at_s = at_s + CONTROLLER_LOOK_S
+        replace_after_s = self.silence_s + REPLACE_AFTER_S
         return [
             ConnectionChanged(source=source, peer=address, change="moving", at_s=at_s)
             for (source, address), dealer in self._dealers.items()
-            if (source == "up" or with_controller) and dealer.look(self._replace_after_s, at_s)
+            if (source == "up" or with_controller) and dealer.look(replace_after_s, at_s)
         ]
 
     def _make_event(

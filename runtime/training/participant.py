@@ -24,6 +24,7 @@ from msgspec import convert
 from msgspec.structs import asdict, replace
 
 from drlctl.runtime.core.events import Instruction, Note, Received, Send, TrainingResult
+from drlctl.runtime.energy.model import ComputePower, RadioPower
 from drlctl.runtime.errors import NotAllowed
 from drlctl.runtime.messages import (
     Ack,
@@ -99,6 +100,11 @@ class Participant:
         self._parts = Parts("")
         """The large tensors that are being sent or received in parts."""
         self._invitations = Invitations(ports)
+
+    def configure(self, slowdown: float, power: tuple[ComputePower, RadioPower] | None) -> None:
+        """Use these power models from now on, and this emulated slowdown from the next job on."""
+        self._slowdown = slowdown
+        self._ports.power = power
 
     @property
     def job(self) -> str:

@@ -33,10 +33,9 @@ class Decider:
         limiter: LossLimiter,
         thresholds: CascadeThresholds,
         fallback: Fallback | None,
-        budget_s: float,
     ) -> None:
         self.fallback = fallback
-        self.budget_s = budget_s
+        self.budget_s = 0.0
         self._node = node
         self._limiter = limiter
         self._thresholds = thresholds

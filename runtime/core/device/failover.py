@@ -128,8 +128,8 @@ class Failover:
     If `hedges` is false, they get one only after an error or a lost server.
     """
 
-    def __init__(self, node: NodeMachine, limiter: LossLimiter, *, hedges: bool) -> None:
-        self._hedges = hedges
+    def __init__(self, node: NodeMachine, limiter: LossLimiter) -> None:
+        self.hedges = True
         self._node = node
         self._limiter = limiter
         self._backups: dict[tuple[str, Allowance, LossLevel, tuple[str, ...]], list[Plan]] = {}
@@ -187,7 +187,7 @@ class Failover:
             # The backup has failed too, so the input is probably to blame. It must not open the
             # circuit breaker of yet another server.
             return False
-        return self._hedges or bool(errors)
+        return self.hedges or bool(errors)
 
     def _may_run_backup(self, request: DeviceRequest, tried: Sequence[Attempt]) -> bool:
         """Whether the device may start to compute an offloaded request itself."""
@@ -277,7 +277,7 @@ class Failover:
 
     def _may_try_route(self, peer: Peer, failures: Mapping[int, Status]) -> bool:
         """Whether a route is worth an attempt, after these failures of its tiers."""
-        if not self._hedges and not peer.connection.takes_work:
+        if not self.hedges and not peer.connection.takes_work:
             return False
         if EDGE not in failures:
             return True

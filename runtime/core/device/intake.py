@@ -56,14 +56,15 @@ class Assigner(Protocol):
 class Intake:
     """Checks new requests against their model, and against the device's limits and budgets."""
 
-    def __init__(
-        self, node: NodeMachine, assigner: Assigner, max_in_flight: int, ledger: Ledger
-    ) -> None:
+    def __init__(self, node: NodeMachine, assigner: Assigner, ledger: Ledger) -> None:
         self._node = node
         self._assigner = assigner
         self._ledger = ledger
+
+    def configure(self, max_in_flight: int) -> None:
+        """Use this limit and the node's present tenants from now on."""
         self._max_in_flight = max_in_flight
-        tenancy = node.spec.tenancy
+        tenancy = self._node.spec.tenancy
         self._shares = tenancy.compute_bounds(max_in_flight)
         """Lane -> its most requests in flight.
 
@@ -150,7 +151,8 @@ class Intake:
         if with_budget and self._ledger.has_prices and is_used_up(self._ledger.balance.traffic):
             return 0.0
 
-        of_tenant = self._similarities[self._node.spec.tenancy.choose_lane(submit.tenant)]
+        lane = self._node.spec.tenancy.choose_lane(submit.tenant)
+        of_tenant = self._similarities.get(lane, 0.0)  # new settings may have removed the tenant
         of_owner = self._node.limits.find_max_similarity(submit.tenant)
         return min(of_owner, submit.max_similarity, of_tenant)
 

@@ -94,18 +94,14 @@ class DeviceMachine:
         self.ledger = ledger or Ledger()
         self.slo = SloCounter(node, self.ledger)
         self._limiter = LossLimiter(node, self.ledger)
-        failover = Failover(node, self._limiter, hedges=topology.hedge)
-        self.intake = Intake(node, assigner, topology.max_in_flight, self.ledger)
+        failover = self._failover = Failover(node, self._limiter)
+        self.intake = Intake(node, assigner, self.ledger)
         self.dispatcher = Dispatcher(node, failover, self.ledger)
-        routes = Routes(node, topology, self.dispatcher, failover)
-        self.observer = Observer(
-            node, topology, self.dispatcher, routes, radio=radio, ledger=self.ledger
-        )
+        routes = Routes(node, self.dispatcher, failover)
+        self.observer = Observer(node, self.dispatcher, routes, radio=radio, ledger=self.ledger)
         self.thresholds = CascadeThresholds(node)
-        self.decider = Decider(
-            node, self._limiter, self.thresholds, fallback, topology.decision_budget_s
-        )
-        self.outcomes = Outcomes(node, topology.compute_power, radio, self.ledger)
+        self.decider = Decider(node, self._limiter, self.thresholds, fallback)
+        self.outcomes = Outcomes(node, radio, self.ledger)
         self.own_requests: deque[DeviceRequest] = deque()
         """Requests that features have made, such as audits.
 
@@ -122,8 +118,6 @@ class DeviceMachine:
             self.thresholds,
             read,
         )
-        self._idle_after_s = topology.idle_after_s
-        self._period_s = topology.telemetry_period_s
         self._used_at_s: float | None = None
         """When a client last sent a message, or the device last had work."""
         self._busy_until_s = math.inf
@@ -137,6 +131,17 @@ class DeviceMachine:
         It is 0 without a rest, and infinite while it is idle.
         """
         node.pipeline.on_send = self.outcomes.charge_sending
+        self.configure(topology)
+
+    def configure(self, topology: Topology) -> None:
+        """Use this topology and the node's present NodeSpec from now on."""
+        self._failover.hedges = topology.hedge
+        self.intake.configure(topology.max_in_flight)
+        self.observer.configure(topology)
+        self.decider.budget_s = topology.decision_budget_s
+        self.outcomes.configure(topology.compute_power, topology.radio_power)
+        self._idle_after_s = topology.idle_after_s
+        self._period_s = topology.telemetry_period_s
 
     def handle(self, event: Event) -> list[Instruction]:
         """Process one event, and return the instructions that follow from it.

@@ -42,7 +42,6 @@ class Observer:
     def __init__(
         self,
         node: NodeMachine,
-        topology: Topology,
         dispatcher: Dispatcher,
         routes: Routes,
         *,
@@ -55,12 +54,16 @@ class Observer:
         self._ledger = ledger
         self._node = node
         self._radio = radio
-        self._own_cores = node.spec.cores if topology.devices else 0
+        self.reset()
+
+    def configure(self, topology: Topology) -> None:
+        """Use these settings from now on."""
+        self.routes.configure(topology)
+        self._own_cores = self._node.spec.cores if topology.devices else 0
         """The cores that observations report.
 
         Only a scenario with unequal devices needs them; 0 means as in the cost model.
         """
-        self.reset()
 
     def reset(self) -> None:
         """Forget all estimates."""

@@ -23,7 +23,7 @@ from drlctl.runtime.core.events import Send
 from drlctl.runtime.core.machine import NodeMachine
 from drlctl.runtime.core.node_spec import Plan
 from drlctl.runtime.core.request import Attempt, Failed, Response
-from drlctl.runtime.energy.model import ComputePower
+from drlctl.runtime.energy.model import ComputePower, RadioPower
 from drlctl.runtime.energy.radio import Radio, Transmission
 from drlctl.runtime.inference.boxes import are_objects
 from drlctl.runtime.inference.predictions import find_best_class, is_prediction
@@ -110,9 +110,7 @@ def name_losses(manifest: Manifest, plan: Plan | None, response: Response) -> st
 class Outcomes:
     """Accounts for the energy and traffic of requests, builds their outcomes, and counts them."""
 
-    def __init__(
-        self, node: NodeMachine, power: ComputePower, radio: Radio, ledger: Ledger
-    ) -> None:
+    def __init__(self, node: NodeMachine, radio: Radio, ledger: Ledger) -> None:
         self.totals = EndedRequests()
         self.heartbeat_joules = 0.0
         """Radio energy of the heartbeats since the last accepted request.
@@ -120,9 +118,13 @@ class Outcomes:
         The next one gets it, whatever its decision.
         """
         self._node = node
-        self._computing_watts = power.compute_above_idle_joules(1.0)
         self._radio = radio
         self._ledger = ledger
+
+    def configure(self, compute_power: ComputePower, radio_power: RadioPower) -> None:
+        """Use these power models from now on."""
+        self._computing_watts = compute_power.compute_above_idle_joules(1.0)
+        self._radio.configure(radio_power)
 
     def restart(self) -> None:
         """Reset the radio to idle and forget the energy of heartbeats, for a new episode."""

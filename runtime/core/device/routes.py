@@ -52,13 +52,14 @@ NO_ROUTE = RouteView(
 class Routes:
     """Views of a device's routes, and the choice among them."""
 
-    def __init__(
-        self, node: NodeMachine, topology: Topology, dispatcher: Dispatcher, failover: Failover
-    ) -> None:
+    def __init__(self, node: NodeMachine, dispatcher: Dispatcher, failover: Failover) -> None:
         self._node = node
-        self._topology = topology
         self._dispatcher = dispatcher
         self._failover = failover
+
+    def configure(self, topology: Topology) -> None:
+        """Route by this topology from now on."""
+        self._topology = topology
         self.reset()
 
     def reset(self) -> None:

@@ -146,6 +146,17 @@ class Connection:
         They have its queue and its rate in common.
         """
 
+    def configure(self, period_s: float, timeout_s: float, sender: str | None) -> None:
+        """Use these settings from now on. They are those of the constructor."""
+        beat = self.heartbeat
+        if period_s < beat.period_s or timeout_s < beat.timeout_s:
+            # The peer would otherwise count as lost before the next ping.
+            beat.next_ping_at_s = min(beat.next_ping_at_s, 0.0)
+        beat.period_s = period_s
+        beat.timeout_s = timeout_s
+        self._jobs.memory_s = contention.MEMORY_PERIODS * period_s
+        self._sender = sender
+
     def list_transfers(self) -> Collection[Transfer]:
         """The payloads on the link, the oldest first."""
         if not self.on_same_link:

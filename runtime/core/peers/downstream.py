@@ -91,6 +91,13 @@ class Downstream:
         """Recent jobs from all downstream nodes."""
         self._count = NodeCount(WINDOW_PERIODS * period_s)
 
+    def configure(self, period_s: float) -> None:
+        """Expect this time between two heartbeats from now on."""
+        self._period_s = period_s
+        self._count.window_s = WINDOW_PERIODS * period_s
+        for jobs in (self.jobs, *(node.jobs for node in self._nodes.values())):
+            jobs.memory_s = MEMORY_PERIODS * period_s
+
     def register(self, peer: bytes, at_s: float) -> None:
         """Register a peer that sent a ping as a node."""
         known = self._nodes.get(peer)

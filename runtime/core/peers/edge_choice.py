@@ -44,7 +44,7 @@ from drlctl.runtime.core.events import (
     Send,
     Tick,
 )
-from drlctl.runtime.core.peers.connection import LONGEST_ROUND_TRIP_S
+from drlctl.runtime.core.peers.connection import LONGEST_ROUND_TRIP_S, Connection
 from drlctl.runtime.core.peers.heartbeat import find_next_multiple
 from drlctl.runtime.core.peers.table import Peer, Peers
 from drlctl.runtime.core.routes import Leg, estimate_finish_s
@@ -150,6 +150,24 @@ class EdgeChoice:
             for address in self._listed[1:]:  # the first is the home edge
                 peers.add_route(peers.by_name[address])
         self._relate_routes()
+
+    def configure(self, link_to: Callable[[str], str] | None) -> None:
+        """Use one edge at a time or all of them, as `link_to` says in the constructor.
+
+        An edge that is no longer used finishes the requests that it has.
+        """
+        self._link_to = link_to
+        if link_to is None:
+            for edge in self._peers.further.copy():
+                self._peers.remove_route(edge)
+            for edge in self._peers.active:
+                edge.connection.on_same_link = ()
+        self._relate_routes()
+
+    @property
+    def connections(self) -> list[Connection]:
+        """The connections to all known edges, and the one from which further ones are made."""
+        return [edge.connection for edge in (self._nobody, *self._peers.by_name.values())]
 
     @property
     def _current(self) -> Peer:

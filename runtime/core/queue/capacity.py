@@ -229,6 +229,17 @@ class Capacities:
         self._speeds: Mapping[str, Speed] = {}
         self._providers: Mapping[str, Sequence[str]] = {}
 
+    def configure(self, spec: NodeSpec) -> None:
+        """Use these settings from now on. Other cores or another speed are measured anew."""
+        if _describe_machine(spec) != _describe_machine(self._spec):
+            self.by_version = {}
+        self._spec = spec
+        self.by_version = {
+            each.version: self._update(each)
+            for each in self._models.held.values()
+            if each.version in self.by_version
+        }
+
     def find(self, hosted: HostedModel) -> Capacity:
         """The capacity for a model version, which is added if it is new."""
         if hosted.version not in self.by_version:
@@ -303,6 +314,11 @@ class Capacities:
             return BACKEND
         accelerators = set(used) - {CPU, "openvino:CPU"}
         return min(accelerators, default=CPU)
+
+
+def _describe_machine(spec: NodeSpec) -> object:
+    """The settings for which a Capacity's measurements hold."""
+    return spec.cores, spec.backend_workers, spec.has_fixed_times
 
 
 def _choose_max_batch(setting: int | None, speed: Speed) -> int:

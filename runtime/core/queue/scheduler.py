@@ -107,13 +107,22 @@ class Scheduler:
         """
         self._spec = spec
         self._tier = TIERS.index(spec.tier)
-        self._has_rate_limits = any(
-            tenant.rate_requests_per_s is not None for tenant in spec.tenancy.tenants
-        )
         self._out = out
         self._dropped: list[Attempt] = []
         """The attempts that the queue has dropped, or has not taken back after a preemption."""
         self._last_measured: BusyWorker | None = None
+        self.configure(spec)
+
+    def configure(self, spec: NodeSpec) -> None:
+        """Use these settings from now on. Running and waiting jobs stay."""
+        if spec.cores != self._spec.cores:
+            self.pool.num_workers = spec.cores
+        self._spec = spec
+        self._has_rate_limits = any(
+            tenant.rate_requests_per_s is not None for tenant in spec.tenancy.tenants
+        )
+        self.capacities.configure(spec)
+        self.queue.configure(spec.max_waiting, spec.tenancy, spec.batching)
 
     # ------------------------------------------------------------ jobs
 

@@ -89,15 +89,32 @@ class TenantQueue:
         """No load figure includes these jobs."""
         self.dropped: list[Run] = []
         """Accepted jobs that will not run, because they are too late or have lost their room."""
-        self._max_waiting = max_waiting
-        self._bounds = tenancy.compute_bounds(max_waiting)
-        self._admission = tenancy.admission
-        self._batching = batching
-        self._tenancy = tenancy
-        self._tenants = {tenant.name: tenant for tenant in tenancy.tenants}
         self._order = count()
         self._had_spare_at_s = -math.inf
         """When a job last found the queue empty, and room to run at full speed."""
+        self._use_tenancy(tenancy)
+        self.configure(max_waiting, tenancy, batching)
+
+    def configure(self, max_waiting: int, tenancy: TenancyConfig, batching: BatchingConfig) -> None:
+        """Use these settings from now on. The waiting jobs stay, even beyond a lower limit."""
+        self._max_waiting = max_waiting
+        self._bounds = tenancy.compute_bounds(max_waiting)
+        self._batching = batching
+        if tenancy == self._tenancy:
+            return
+
+        waiting = self._fair.list_in_order()
+        self._use_tenancy(tenancy)
+        for item in (*waiting, *self.late.jobs):
+            if item.tenant not in self._tenants:
+                item.tenant = tenancy.tenants[0].name
+        for item in waiting:
+            self._fair.push(item, is_node_idle=False)
+
+    def _use_tenancy(self, tenancy: TenancyConfig) -> None:
+        self._admission = tenancy.admission
+        self._tenancy = tenancy
+        self._tenants = {tenant.name: tenant for tenant in tenancy.tenants}
         self.clear_waiting()
 
     def offer(
@@ -147,7 +164,8 @@ class TenantQueue:
 
     def refund_request(self, tenant: str, at_s: float) -> None:
         """Call this before a preempted job is offered again, so that its request counts once."""
-        self._quotas[tenant].refund_request(at_s)
+        if tenant in self._quotas:  # new settings may have removed it
+            self._quotas[tenant].refund_request(at_s)
 
     def count_passing(self, tenant: str, at_s: float) -> Refusal | None:
         """Count a request that is only passed on towards its tenant's rate limit.

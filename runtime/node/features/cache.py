@@ -41,6 +41,7 @@ class RequestCache(Extension, RequestHook[Request]):
     handles = (EpisodeBegan,)
 
     def __init__(self, config: CacheConfig, node: NodeMachine) -> None:
+        self.config = config
         self._cache = ResultCache(config)
         self._tier = node.spec.tier
         self._node = node

@@ -113,15 +113,15 @@ class FrameFilter(Extension, RequestHook[DeviceRequest]):
 
     def __init__(self, streams: Streams, node: NodeMachine) -> None:
         self._node = node
-        self._streams = streams
+        self.streams = streams
         self._checked: dict[DeviceRequest, FilterResult] = {}
         """The unfinished frames that were not skipped."""
 
     def prepare(self, request: DeviceRequest, inspection: Inspect) -> Inspect:
         """Ask for the thumbnail of a frame, unless the request is `fresh`."""
-        is_allowed = self._streams.config.threshold <= self._node.limits.filter_threshold
+        is_allowed = self.streams.config.threshold <= self._node.limits.filter_threshold
         if is_allowed and request.submit.stream and not request.fresh and request.has_typical_input:
-            return replace(inspection, thumbnail_side=self._streams.config.side)
+            return replace(inspection, thumbnail_side=self.streams.config.side)
         return inspection
 
     def answer(
@@ -134,8 +134,8 @@ class FrameFilter(Extension, RequestHook[DeviceRequest]):
         frame_at_s = (
             request.arrived_at_s if request.submit.frame_at_s is None else request.submit.frame_at_s
         )
-        result = self._streams.check(name, request.inspected.thumbnail, frame_at_s)
-        if result.skip and (last := self._streams.answer(name)) is not None:
+        result = self.streams.check(name, request.inspected.thumbnail, frame_at_s)
+        if result.skip and (last := self.streams.answer(name)) is not None:
             return replace(last, reused="filter-unchanged", reused_at="device")
 
         self._checked[request] = result
@@ -152,17 +152,17 @@ class FrameFilter(Extension, RequestHook[DeviceRequest]):
             and request.response is not None
             and request.response.reused != "cache-similar"
         ):
-            self._streams.record_response(_name_stream(request), result, request.response)
+            self.streams.record_response(_name_stream(request), result, request.response)
 
     def handle(self, event: Notice) -> Sequence[Instruction]:
         """Reset the streams of a client that starts an episode."""
         if isinstance(event, EpisodeBegan):
-            self._streams.forget(event.client)
+            self.streams.forget(event.client)
         return ()
 
     def describe(self, status: StatusReport, at_s: float) -> StatusReport:
         """Add the numbers of checked frames to the counters."""
-        return replace(status, counters=status.counters | self._streams.get_counters())
+        return replace(status, counters=status.counters | self.streams.get_counters())
 
 
 def _name_stream(request: DeviceRequest) -> StreamName:

@@ -8,8 +8,7 @@ compares with the one in use. The controller sends a `Rollout`, which names the 
 node should use (`present`), and perhaps a candidate. The owner's limits come in the Rollout itself.
 They apply first, whatever becomes of the releases. The release in use serves until the next one is
 ready, so a change loses no request. A release that cannot be loaded changes nothing. If a release
-changes the node's configuration, the node starts again, and only then reports that it uses the
-release.
+changes the node's configuration, the node applies that in place, and only then uses the release.
 """
 
 from __future__ import annotations
@@ -73,6 +72,8 @@ class HeldRelease:
     """The limits of a node that starts with it."""
     error: str = ""
     """Why the device has started with only a part of it. It is then loaded again."""
+    settings: object = None
+    """The node's configuration under this release; None if releases do not change it."""
 
 
 @dataclass(slots=True)
@@ -81,7 +82,8 @@ class _Wanted:
 
     held: HeldRelease | None = None
     """None until it is loaded."""
-    needs_restart: bool = False
+    has_other_settings: bool = False
+    """Whether it is loaded once more, to apply its settings."""
     error: str = ""
     load_at_s: float = 0.0
     """Earliest time of the next attempt to load it."""
@@ -91,12 +93,12 @@ class _Wanted:
 class Releases(Extension):
     """Follows the rollouts of a node's controller, and gives the node its models and limits.
 
-    `present`: the release at the start.
+    `present`: the release at the start. `settings`: the configuration with which the node starts.
     """
 
     handles = (Rollout, ReleaseLoaded, ConnectionChanged, Tick)
 
-    def __init__(self, node: NodeMachine, present: HeldRelease) -> None:
+    def __init__(self, node: NodeMachine, present: HeldRelease, settings: object = None) -> None:
         node.limits = present.limits
         node.is_on_site = present.ref is not None
         self.present = present
@@ -110,6 +112,7 @@ class Releases(Extension):
         Only one is loaded at a time, whatever the controller sends.
         """
         self._node = node
+        self._settings = settings
         self._wanted = (
             {present.ref: _Wanted(None if present.error else present, error=present.error)}
             if present.ref is not None
@@ -161,7 +164,12 @@ class Releases(Extension):
             or self.present.error
             or self._node.models.other_versions
         )
-        return self.rollout.present == self.present.ref and not has_others
+        is_in_use = self.rollout.present == self.present.ref and self._fits(self.present)
+        return is_in_use and not has_others
+
+    def _fits(self, release: HeldRelease) -> bool:
+        """Whether the node has the configuration that a release gives it."""
+        return release.settings is None or release.settings == self._settings
 
     # ------------------------------------------------------------ events
 
@@ -249,6 +257,8 @@ class Releases(Extension):
         self.loading = None
         self._is_cancelled = False
         wanted = self._wanted.get(event.ref)
+        if event.has_applied_settings:
+            self._settings = event.settings
 
         # A cancelled load does not count as a failure.
         if wanted is None or (was_cancelled and event.error):
@@ -261,10 +271,10 @@ class Releases(Extension):
             level="warning",
         )
         notes = [note] if error and error != wanted.error else []
-        wanted.held = (
-            None if error else HeldRelease(event.ref, models, event.policies, event.moved_to)
+        held = HeldRelease(
+            event.ref, models, event.policies, event.moved_to, settings=event.settings
         )
-        wanted.needs_restart = event.needs_restart
+        wanted.held = None if error else held
         wanted.error = error
         wanted.load_at_s = event.at_s + wanted.pause_s
         wanted.pause_s = min(2 * wanted.pause_s, LONGEST_RETRY_S)
@@ -285,17 +295,21 @@ class Releases(Extension):
                 None,
             )
             if self.loading:
-                out.append(LoadRelease(ref=self.loading))
+                is_due = self.loading == self.rollout.present
+                applies = is_due and self._wanted[self.loading].has_other_settings
+                out.append(LoadRelease(ref=self.loading, applies_settings=applies))
         return out
 
     def _swap(self, at_s: float) -> list[Instruction]:
         """Replace the release in use by the rollout's, if that is another one and is ready."""
         ref = self.rollout.present
-        if ref is None or (release := self._wanted[ref].held) is None or release is self.present:
+        if ref is None or (release := self._wanted[ref].held) is None:
             return []
-        if self._wanted[ref].needs_restart:
-            self._wanted[ref] = _Wanted(load_at_s=math.inf)  # the process that starts next loads it
-            return [KeepRelease(ref=ref, restarts=True)]
+        if not self._fits(release):
+            self._wanted[ref] = _Wanted(has_other_settings=True)
+            return []
+        if release is self.present:
+            return []
 
         self._retire(self.present, at_s)
         if release.models != self.present.models:

@@ -47,6 +47,15 @@ class Provision:
         ]
         """The models in the configuration's folders."""
 
+    def configure(self, config: NodeConfig, full_reference_s: float) -> None:
+        """Load and compute with this configuration from now on.
+
+        `full_reference_s`: the time of the first model on this host. Raises like
+        `WorkerSupervisor.configure` and `NodeConfig.compute_slowdown`, and then changes nothing.
+        """
+        self.workers.configure(config, config.find_emulated_slowdown(full_reference_s))
+        self._config = config
+
     def plan(
         self, manifests: Sequence[Manifest], allowance: Allowance, *, can_fetch: bool
     ) -> list[MemoryPlan]:

@@ -11,6 +11,8 @@ KeepRelease. Loading has these steps, and ends with a ReleaseLoaded:
     3. If the release brings a new model or code, begin its probation
        (runtime/node/release_record.py).
     4. Load the models, and on a device the policies.
+    5. If the state machine asks for that, apply the release's settings to the worker process. The
+       event loop then applies them to the rest of the node.
 
 A running node takes a release only as a whole. A starting device has nothing else to serve, so one
 model is enough for it.
@@ -59,9 +61,10 @@ from drlctl.runtime.host.job_thread import JobThread
 from drlctl.runtime.host.logs import log_state
 from drlctl.runtime.keys.identity import split_address
 from drlctl.runtime.keys.keyring import Keyring
-from drlctl.runtime.messages import NodeReport, Refused, ReleaseRef, ReleaseView, Rollout
+from drlctl.runtime.messages import NodeReport, Outcome, Refused, ReleaseRef, ReleaseView, Rollout
 from drlctl.runtime.messages.health import MAX_ERROR_CHARS, Condition
 from drlctl.runtime.node.config import NodeConfig
+from drlctl.runtime.node.emulation import EmulatedLinks
 from drlctl.runtime.node.release_record import ReleaseRecord
 from drlctl.runtime.node.workers.channel import MeasurePower
 from drlctl.runtime.node.workers.memory_plan import MemoryPlan
@@ -114,17 +117,21 @@ class Configurator(Protocol):
     def condition(self) -> Condition:
         """The number of the membership, and the faults of the machine."""
 
-    def fits(self, site_config: str) -> bool:
-        """Whether the node has the configuration that this configuration gives it.
+    @property
+    def on_outcome(self) -> Callable[[Outcome], None] | None:
+        """Gets each outcome once it is sent; None if nobody follows them. It must be quick."""
 
-        Raises DrlctlError if it could not start with that.
+    def make_config(self, site_config: str) -> NodeConfig:
+        """The node's configuration under this configuration of its site.
+
+        Raises DrlctlError if the node could not run with that.
         """
 
     def read_limits(self, site_config: str) -> RequestLimits:
-        """The limits in this configuration. They need no restart."""
+        """The limits in this configuration."""
 
-    def restart(self) -> None:
-        """Finish the accepted requests, and start the process again."""
+    def use(self, config: NodeConfig) -> None:
+        """Take up a configuration from `make_config`, which the node has from now on."""
 
 
 class OtherConfiguration(Exception):
@@ -167,10 +174,12 @@ class ReleaseLoader(JobThread[Job, ReleaseLoaded]):
 
         It is None if it has not measured any.
         """
+        self.full_reference_s = 0.0
+        """The time of the first model on this host, when the last settings were applied."""
         self.has_resumed = False
         """Whether the node has started with the release that it used last."""
         self._risky: set[ReleaseRef] = set()
-        """The releases that have brought a new model or code, and so could crash the node."""
+        """The releases with a new model, code or settings, which could crash the node."""
         self._unkept: ReleaseRef | None = None
         """The release in use, while some of its files wait for room on the disk; else None."""
         self._allowance = DEFAULT_LIMITS.allowance
@@ -318,43 +327,29 @@ class ReleaseLoader(JobThread[Job, ReleaseLoaded]):
             self.record.update(job.at_s)
             return None
         if isinstance(job, KeepRelease):
-            return self._put_in_use(job)
+            self._put_in_use(job.ref)
+            return None
 
         try:
             with StoppableSession(self._context, self._controller, self._cancelled) as session:
-                return self._attempt(job.ref, session)
+                return self._attempt(job.ref, session, applies_settings=job.applies_settings)
         except DrlctlError as exc:
             return ReleaseLoaded(ref=job.ref, error=str(exc), at_s=0.0)
 
-    def _put_in_use(self, job: KeepRelease) -> ReleaseLoaded | None:
-        """Keep a release for the next start, and restart the node if its settings need that.
-
-        Returns an event with an error if the node must restart, but cannot.
-        """
-        if job.restarts or job.ref in self._risky:
+    def _put_in_use(self, ref: ReleaseRef) -> None:
+        """Keep a release for the next start."""
+        if ref in self._risky:
             # The probation begins again, because the first requests may come long after the
             # loading.
-            self.record.begin_probation(job.ref)
+            self.record.begin_probation(ref)
             self.record.end_loading(time.perf_counter())
-        self._keep(job.ref)
-        if not job.restarts or self._configurator is None:
-            return None
-
-        # Without the record and the files on the disk, the node might start with the old release
-        # again.
-        if not self.record.is_saved or self._unkept:
-            self._unkept = None
-            return ReleaseLoaded(
-                ref=job.ref,
-                error="its settings need a restart, but the node cannot write to its disk",
-                at_s=0.0,
-            )
-        self._configurator.restart()
-        return None
+        self._keep(ref)
 
     # ------------------------------------------------------------ loading
 
-    def _attempt(self, ref: ReleaseRef, session: Session | None) -> ReleaseLoaded:
+    def _attempt(
+        self, ref: ReleaseRef, session: Session | None, *, applies_settings: bool = False
+    ) -> ReleaseLoaded:
         """Load a release; without a session, only from the disk.
 
         On a full disk, the files of earlier releases make room.
@@ -362,11 +357,12 @@ class ReleaseLoader(JobThread[Job, ReleaseLoaded]):
         known = set(self._workers.models)
         try:
             try:
-                return self._load(ref, session)
+                loaded = self._load(ref, session)
             except NotStored:
                 if not self._store.evict_all():
                     raise
-                return self._load(ref, session)
+                loaded = self._load(ref, session)
+            return self._apply_settings(loaded) if applies_settings else loaded
         except OtherConfiguration:
             raise
         # Whatever the files contain, the node goes on with the release that it has.
@@ -377,6 +373,24 @@ class ReleaseLoader(JobThread[Job, ReleaseLoaded]):
         finally:
             self.record.end_loading(time.perf_counter())
 
+    def _apply_settings(self, loaded: ReleaseLoaded) -> ReleaseLoaded:
+        """Do the slow part of changing to the configuration of a loaded release.
+
+        If that raises an error, the node keeps its configuration.
+        """
+        config = loaded.settings
+        assert isinstance(config, NodeConfig), "only a release with settings has other ones"
+        assert self._configurator is not None, "it has made them"
+        self._risky.add(loaded.ref)
+        self.record.begin_probation(loaded.ref)
+
+        full_reference_s = loaded.models[0].manifest.full_reference_s
+        self._provision.configure(config, full_reference_s)
+        self._configurator.use(config)
+        self._config = config
+        self.full_reference_s = full_reference_s
+        return msgspec.structs.replace(loaded, has_applied_settings=True)
+
     def _load(self, ref: ReleaseRef, session: Session | None) -> ReleaseLoaded:
         """Fetch a release and its files, and load its models and policies."""
         self._skipped = []
@@ -384,7 +398,7 @@ class ReleaseLoader(JobThread[Job, ReleaseLoaded]):
             self.record.check(ref)
 
         release = self._fetch_release(ref, session)
-        limits, needs_restart = self._read_configuration(release, session)
+        limits, config = self._read_configuration(release, session)
 
         models = release.models
         hashes = [
@@ -425,7 +439,9 @@ class ReleaseLoader(JobThread[Job, ReleaseLoaded]):
         if self._config.measures_power and not self._hashes:  # only with the first release
             self._measure_power(prepared[0].key)
 
-        policies = self._load_policies(release, manifests, ref.max_drift, limits.allowance, session)
+        policies = self._load_policies(
+            release, manifests, ref.max_drift, limits.allowance, session, config=config
+        )
         self._hashes[ref] = hashes
         self._allowance = limits.allowance
         ring = self._context.keyring
@@ -437,7 +453,7 @@ class ReleaseLoader(JobThread[Job, ReleaseLoaded]):
             moved_to=moved_to,
             limits=decode_limits(self.record.limits, limits),
             error="; ".join(map(str, self._skipped)),
-            needs_restart=needs_restart,
+            settings=config,
             at_s=0.0,
         )
 
@@ -456,25 +472,27 @@ class ReleaseLoader(JobThread[Job, ReleaseLoaded]):
 
     def _read_configuration(
         self, release: Release, session: Session | None
-    ) -> tuple[RequestLimits, bool]:
-        """The limits in a release's site configuration, and whether the node must restart for it.
+    ) -> tuple[RequestLimits, NodeConfig]:
+        """The limits and the node's configuration under a release.
 
-        A node that is still starting may raise OtherConfiguration in place of a restart.
+        A node that is still starting raises OtherConfiguration if that is not the one that it has.
         """
         if not self._configurator:
-            return DEFAULT_LIMITS, False
+            return DEFAULT_LIMITS, self._config
 
         limits = self._configurator.read_limits(release.site_config)
-        needs_restart = False
+        config = self._config
         with self._optional():
-            needs_restart = not self._configurator.fits(release.site_config)
+            wanted = self._configurator.make_config(release.site_config)
+            EmulatedLinks(wanted)  # only a check: it raises for a trace that cannot be read
+            config = wanted
 
         is_starting = not self._hashes
         # Releases on the disk configure a starting node only once, or two that fail would take
         # turns for ever.
-        if needs_restart and is_starting and (session or not self._configurator.number):
+        if config != self._config and is_starting and (session or not self._configurator.number):
             raise OtherConfiguration(release)
-        return limits, needs_restart
+        return limits, config
 
     def _fetch_model_files(
         self, plans: Sequence[tuple[Manifest, MemoryPlan]], session: Session
@@ -527,6 +545,8 @@ class ReleaseLoader(JobThread[Job, ReleaseLoaded]):
         max_drift: float,
         allowance: Allowance,
         session: Session | None,
+        *,
+        config: NodeConfig,
     ) -> dict[str, DevicePolicy]:
         """Load the policy of each model.
 
@@ -551,7 +571,8 @@ class ReleaseLoader(JobThread[Job, ReleaseLoaded]):
                         manifest,
                         max_drift,
                         allowance=allowance,
-                        measured_power=self.power,
+                        measured_power=self.power if config.measures_power else None,
+                        decision_budget_s=config.topology.decision_budget_s,
                     )
                     break
         return policies

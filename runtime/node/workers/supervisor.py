@@ -13,6 +13,7 @@ It replaces that process when it dies or hangs, and finds who is to blame.
                                          process passes
     it cannot start an accelerator, or   it computes them on the CPU until a successor has loaded
         has lost one                     the models, and that one repeats those that still run
+    a release changes its settings       the same, but with its old settings
 
 A new process runs the self-test before it gets any job, on the node's own inputs. So no request
 can make it fail. crash_history.py chooses its length.
@@ -24,7 +25,6 @@ from __future__ import annotations
 import asyncio
 import math
 import signal
-import socket
 import threading
 import time
 from collections import deque
@@ -48,9 +48,8 @@ from drlctl.runtime.core.events import (
 from drlctl.runtime.errors import InvalidConfig, MalformedMessage, SystemFailure, UnknownModel
 from drlctl.runtime.host.child import describe_exit
 from drlctl.runtime.host.durations import BusyTime
-from drlctl.runtime.host.limits import count_usable_cores, read_free_memory_bytes
+from drlctl.runtime.host.limits import read_free_memory_bytes
 from drlctl.runtime.host.logs import log_state
-from drlctl.runtime.inference.providers import MAX_BACKEND_WORKERS
 from drlctl.runtime.messages import Status
 from drlctl.runtime.node.config import NodeConfig
 from drlctl.runtime.node.workers.channel import (
@@ -69,8 +68,13 @@ from drlctl.runtime.node.workers.channel import (
     WorkerStatus,
 )
 from drlctl.runtime.node.workers.crash_history import CrashHistory
-from drlctl.runtime.node.workers.fork_server import FORK_SERVER
 from drlctl.runtime.node.workers.renewal_schedule import RenewalSchedule
+from drlctl.runtime.node.workers.worker_handle import (
+    CALL_S,
+    INSPECTOR,
+    WorkerHandle,
+    list_worker_settings,
+)
 
 GRACE_S = 1.0
 """The fixed part of the grace period, in which a cancelled job must stop.
@@ -83,8 +87,6 @@ ISOLATED_PERIODS = 6
 """The grace periods for which a suspect has the node to itself, per process it may have ended."""
 FROZEN_S = 3.0
 """A longer time without a call of `watch` means that the whole machine was suspended."""
-CALL_S = 600.0
-"""Longest wait for a model to load."""
 PAUSE_S = 5.0
 """Time between two attempts to start a process."""
 LONG_TEST_S, MIN_TEST_RUNS, MAX_TEST_RUNS = 2.0, 4, 50
@@ -99,57 +101,6 @@ PROVIDER_START_S = 120.0
 """An accelerator hangs if it takes longer to start. CUDA may have to compile its kernels first."""
 UNMEASURED_SLOWDOWN = 100.0
 """The slowdown that the self-test assumes for a model whose speed is unknown."""
-INSPECTOR = -1
-"""The slot for inspections.
-
-They have their own, because a cache hit saves the wait for the others.
-"""
-
-
-class _Child:
-    """A worker process and its channels. Raises OSError."""
-
-    def __init__(self, config: NodeConfig) -> None:
-        self.exit_code: int | None = None
-        ours, theirs = socket.socketpair()
-        ours.settimeout(CALL_S)
-        self._calls = Channel(ours, CallReply)
-        with theirs:
-            self.pid = FORK_SERVER.fork(theirs)
-
-        self.control = self._connect(WorkerStatus)
-        num_workers = max(
-            config.machine.choose_cores(count_usable_cores()),
-            MAX_BACKEND_WORKERS if config.backend.urls else 1,
-        )
-        self.slots = {slot: self._connect(Done) for slot in (*range(num_workers), INSPECTOR)}
-        ours.send(b".")
-        self._calls.send(config)
-
-    def _connect(self, kind: object) -> Channel:
-        ours, theirs = socket.socketpair()
-        ours.settimeout(0)  # non-blocking
-        with theirs:
-            socket.send_fds(self._calls.socket, [b"+"], [theirs.fileno()])
-        return Channel(ours, kind)
-
-    def call(self, call: Call, limit_s: float = CALL_S) -> CallReply:
-        activities = {Trial: "in its self-test", TryProviders: "while it started an accelerator"}
-        activity = activities.get(type(call), "while it loaded a model")
-        self._calls.socket.settimeout(limit_s)
-        try:
-            self._calls.send(call)
-            reply: CallReply = self._calls.receive()
-        except OSError as exc:
-            exit_code = self.end()
-            how = "hung" if isinstance(exc, TimeoutError) else f"ended {describe_exit(exit_code)}"
-            raise ChildProcessError(f"the worker process {how} {activity}") from exc
-        return reply
-
-    def end(self) -> int:
-        if self.exit_code is None:
-            self.exit_code = FORK_SERVER.end(self.pid)
-        return self.exit_code
 
 
 @dataclass(slots=True, eq=False)
@@ -188,11 +139,11 @@ class WorkerSupervisor:
         """Key -> the error of a model that has failed its self-test, and has not worked since."""
         self.busy = BusyTime()
         self._config = config
-        self._child = _Child(config)
-        self._serving: _Child | None = None
+        self._child = WorkerHandle(config)
+        self._serving: WorkerHandle | None = None
         """The process that takes jobs; None while it is being replaced."""
-        self._successor: _Child | None = None
-        """The latest process that was started to bring back an accelerator."""
+        self._successor: WorkerHandle | None = None
+        """The latest process that was started to take over from a working one."""
         self._renewals = RenewalSchedule()
         self._start: StartSlots | None = None
         self._calling = threading.Lock()
@@ -255,7 +206,7 @@ class WorkerSupervisor:
             self.status = reply.status or self.status
             return reply
 
-    def _revive(self) -> _Child:
+    def _revive(self) -> WorkerHandle:
         """The process, or a new one with the same models if it has ended. Raises OSError."""
         if self._child.exit_code is None or self._closed.is_set():
             return self._child
@@ -263,7 +214,7 @@ class WorkerSupervisor:
         began_at_s = time.perf_counter()
         limit_s = min(RELOAD_S + HUNG_FACTOR * self._longest_load_s, CALL_S)
         try:
-            self._child = _Child(self._config)
+            self._child = WorkerHandle(self._config, self._child)
             for call in filter(None, (*self.models.values(), self._start)):
                 if error := self._child.call(call, limit_s).error:
                     log_state(
@@ -305,7 +256,7 @@ class WorkerSupervisor:
         with suppress(RuntimeError):  # the event loop may have closed
             self._loop.call_soon_threadsafe(function, *arguments)
 
-    def _run_self_test(self, child: _Child) -> None:
+    def _run_self_test(self, child: WorkerHandle) -> None:
         """Raises ChildProcessError if the process crashes or hangs, or if no model works."""
         began_at_s = time.perf_counter()
         factor = SICK_FACTOR if self.fault else 1
@@ -317,9 +268,8 @@ class WorkerSupervisor:
             if is_over and number >= factor * MIN_TEST_RUNS:
                 break
             for key in self.models.keys() - errors.keys():
-                trial = Trial(key, self.status.engines.get(key, EngineStatus()).is_testable)
                 limit_s = min(factor * self._find_trial_limit_s(key), CALL_S)
-                if error := child.call(trial, limit_s).error:
+                if error := child.call(self._make_trial(key), limit_s).error:
                     errors[key] = error
 
         self._model_errors = errors
@@ -329,6 +279,9 @@ class WorkerSupervisor:
             raise ChildProcessError(next(iter(errors.values())))
         if is_long:
             self._history.record_long_test(began_at_s, time.perf_counter())
+
+    def _make_trial(self, key: str) -> Trial:
+        return Trial(key, self.status.engines.get(key, EngineStatus()).is_testable)
 
     def _find_trial_limit_s(self, key: str) -> float:
         manifest = self.models[key].manifest
@@ -347,62 +300,97 @@ class WorkerSupervisor:
         if has_changed:
             self._deliver(Tick(at_s=time.perf_counter(), is_sick=bool(fault)))
 
-    # ------------------------------------------------------------ accelerators
+    # ------------------------------------------------------------ successors
 
-    def _renew(self, old: _Child, status: WorkerStatus) -> None:
+    def configure(self, config: NodeConfig, emulated_slowdown: float | None) -> None:
+        """Compute with this configuration from now on. It blocks, like `call`.
+
+        If the process reads a setting that has changed, a new one takes over. The old one works
+        until then, unless the memory is too small for both. Raises SystemFailure, and then keeps
+        the configuration.
+        """
+        start = StartSlots(emulated_slowdown, is_hurried=True)
+        with self._calling:
+            settings = (list_worker_settings(config), start)
+            if settings != (list_worker_settings(self._config), self._start):
+                try:
+                    self._change_settings(config, start)
+                except OSError as exc:
+                    raise SystemFailure(f"it cannot compute with these settings: {exc}") from exc
+            self._config = config
+            self._start = start
+
+    def _change_settings(self, config: NodeConfig, start: StartSlots) -> None:
+        """Replace the process by one with these settings, within `_calling`. Raises OSError."""
+        old = self._child
+        reason = "the node's settings have changed"
+        fits_twice = read_free_memory_bytes() >= self.status.memory_bytes
+        if not fits_twice:
+            self._call_in_loop(self._hand_over, old, None, reason)
+            old.has_ended.wait(self._grace_s)
+
+        self._successor = new = WorkerHandle(config, old)
+        self._prepare_successor(old, new, replace(start, is_hurried=not fits_twice), reason)
+
+    def _renew(self, old: WorkerHandle, status: WorkerStatus) -> None:
         """Try a process's stuck providers in a new one, which may replace it. It runs in a thread.
 
         A process that has lost its device is replaced in any case. It may hold memory or exclusive
         access, without which the provider cannot start in another.
         """
         must_replace = False
+        reason = f"{', '.join(status.stuck)} cannot start in the old one"
         try:
-            self._successor = new = _Child(self._config)
+            self._successor = new = WorkerHandle(self._config, old)
             error = new.call(TryProviders(status.stuck), PROVIDER_START_S).error
             must_replace = not error or status.has_lost_device
             if not must_replace:
                 new.end()
             elif read_free_memory_bytes() < status.memory_bytes:  # the models do not fit twice
                 new.end()
-                self._call_in_loop(self._hand_over, old, None)
+                self._call_in_loop(self._hand_over, old, None, reason)
             else:
-                self._prepare_successor(old, new)
+                self._replace_working(old, new, reason)
         except OSError as exc:
             log_state("no new worker process takes over", {"reason": str(exc)}, "warning")
         finally:
             self._renewals.end(time.perf_counter(), has_reloaded=must_replace)
 
-    def _prepare_successor(self, old: _Child, new: _Child) -> None:
-        """Load and measure all models while the old process serves. Raises ChildProcessError."""
+    def _replace_working(self, old: WorkerHandle, new: WorkerHandle, reason: str) -> None:
+        """Let a new process take over, unless another has. Raises ChildProcessError."""
         with self._calling:
-            if old.exit_code is not None or self._closed.is_set():
+            if old is not self._child or old.exit_code is not None or self._closed.is_set():
                 new.end()
                 return
-
             assert self._start is not None
-            calls: list[Call] = [
-                replace(load, is_recovery=False, is_hurried=False) for load in self.models.values()
-            ]
-            calls.append(replace(self._start, is_hurried=False))
-            for call in calls:
-                if error := new.call(call).error:
-                    new.end()
-                    raise ChildProcessError(error)
-            self._child = new
-            self._call_in_loop(self._hand_over, old, new)
+            self._prepare_successor(old, new, replace(self._start, is_hurried=False), reason)
 
-    def _hand_over(self, old: _Child, new: _Child | None) -> None:
+    def _prepare_successor(
+        self, old: WorkerHandle, new: WorkerHandle, start: StartSlots, reason: str
+    ) -> None:
+        """Load and try all models in a new process, which then takes over, within `_calling`.
+
+        Raises ChildProcessError.
+        """
+        calls: list[Call] = [
+            replace(load, is_recovery=False, is_hurried=False) for load in self.models.values()
+        ]
+        calls += map(self._make_trial, self.models.keys() - self._model_errors.keys())
+        for call in (*calls, start):
+            if error := new.call(call).error:
+                new.end()
+                raise ChildProcessError(error)
+        self._child = new
+        self._call_in_loop(self._hand_over, old, new, reason)
+
+    def _hand_over(self, old: WorkerHandle, new: WorkerHandle | None, reason: str) -> None:
         """End a process without blaming its jobs, and repeat them in `new`, or in a later one."""
         if self._serving is not old or self._closed.is_set():  # `_recover` provides the next
             return
         self._stop_reading(old)
         old.end()
         self._serving = None
-        log_state(
-            "a new worker process takes over",
-            {"reason": f"{', '.join(self.status.stuck)} cannot start in the old one"},
-            "warning",
-        )
+        log_state("a new worker process takes over", {"reason": reason})
 
         self._waiting[:0] = self._running.values()
         self._running.clear()
@@ -423,14 +411,14 @@ class WorkerSupervisor:
         self._deliver = deliver
         self._serve(self._child)
 
-    def _serve(self, child: _Child) -> None:
+    def _serve(self, child: WorkerHandle) -> None:
         self._serving = child
         self._silent_at_s = math.inf
         for slot, channel in (*child.slots.items(), (None, child.control)):
             self._loop.add_reader(channel.socket, self._read, channel, slot)
         self._set_fault("")
 
-    def _stop_reading(self, child: _Child) -> None:
+    def _stop_reading(self, child: WorkerHandle) -> None:
         for channel in (child.control, *child.slots.values()):
             self._loop.remove_reader(channel.socket)
 
@@ -453,7 +441,8 @@ class WorkerSupervisor:
         for task in self._waiting.copy():
             if self._serving is None or (self._isolated and self._must_wait(task)):
                 break
-            if task.slot not in self._running:
+            # A slot of new settings comes with the process that is about to take over.
+            if task.slot not in self._running and task.slot in self._serving.slots:
                 self._waiting.remove(task)
                 self._running[task.slot] = task
                 task.started_at_s = time.perf_counter()

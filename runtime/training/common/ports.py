@@ -45,7 +45,7 @@ class Ports:
         """Modelled energy of the transfers since the last `take_joules`."""
         self._sent_at_s = 0.0
         self._peers = peers
-        self._power = power
+        self.power = power
         self._ids = itertools.count(TRANSFER_BASE)
 
     def up(self, message: Message, payload: Payload = NO_PAYLOAD, at_s: float = 0.0) -> Send | None:
@@ -62,9 +62,9 @@ class Ports:
             send = upstream.send_payload(
                 self.last_transfer, replace(message, request_id=self.last_transfer), payload, at_s
             )
-            if self._power is not None:
+            if self.power is not None:
                 sent = Transmission(at_s=0.0, num_bytes=send.num_bytes, duration_s=send.sending_s)
-                self.radio_joules += compute_active_joules(self._power[1], sent)
+                self.radio_joules += compute_active_joules(self.power[1], sent)
         else:
             send = upstream.send_control(message)
 
@@ -99,8 +99,8 @@ class Ports:
 
         The result is 0 on nodes without a battery.
         """
-        if self._power is None:
+        if self.power is None:
             return 0.0
-        joules = self.radio_joules + self._power[0].compute_above_idle_joules(compute_s)
+        joules = self.radio_joules + self.power[0].compute_above_idle_joules(compute_s)
         self.radio_joules = 0.0
         return joules

@@ -23,7 +23,6 @@ from drlctl.policy.model_policy import open_policy, pack_policy
 from drlctl.policy.named_policies import allow_policy
 from drlctl.policy.pretrained import make_general_policy
 from drlctl.runtime.config.factories import identify_code
-from drlctl.runtime.core.topology import Topology
 from drlctl.runtime.errors import InvalidInput, NotAllowed
 from drlctl.runtime.messages import DeviceReport, NodeTelemetry, Outcome
 from drlctl.runtime.node.config import NodeConfig
@@ -73,9 +72,8 @@ def load(policy_spec: str, *allowed: str) -> RunningPolicy:
         name="d",
         tier="device",
         allowed_policies=tuple(map(allow_policy, allowed)),
-        topology=Topology(decision_budget_s=60),
     )
-    return PolicyLoader(config).load(policy_spec, pack_files(), MANIFEST, 2.0)
+    return PolicyLoader(config).load(policy_spec, pack_files(), MANIFEST, 2.0, decision_budget_s=60)
 
 
 def report_speeds(policy: RunningPolicy, **slowdowns: float) -> None:

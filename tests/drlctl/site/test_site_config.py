@@ -22,7 +22,7 @@ from hypothesis.stateful import (
     rule,
     run_state_machine_as_test,
 )
-from msgspec import NODEFAULT, inspect, to_builtins
+from msgspec import inspect, to_builtins
 from msgspec.structs import replace
 from PIL import Image
 
@@ -42,14 +42,14 @@ from drlctl.runtime.artifacts.manifest import load_manifest
 from drlctl.runtime.artifacts.release import Release
 from drlctl.runtime.errors import InvalidConfig, InvalidInput, InvalidRelease
 from drlctl.runtime.inference.engine import Engine
-from drlctl.runtime.messages import TIERS, Membership, RolloutView, Tier
+from drlctl.runtime.messages import TIERS, Membership, Tier
 from drlctl.runtime.models.added.spec import add_spec
 from drlctl.runtime.models.build import build_own
 from drlctl.runtime.models.spec.options import ModelOptions
 from drlctl.runtime.models.spec.settings import Settings
 from drlctl.runtime.node.config import NodeConfig
 from drlctl.site.machine import Machine
-from drlctl.site.releases import ReleaseFolder, RolloutState, order_rollback
+from drlctl.site.releases import ReleaseFolder, order_rollback
 from drlctl.site.site_config import (
     apply_settings,
     list_values,
@@ -60,6 +60,8 @@ from drlctl.site.site_config import (
 )
 from tests.support.live.cli import RunHere
 from tests.support.models.onnx_files import COLOURS, EYE, PLAIN, write
+from tests.support.site.orders import carry_out
+from tests.support.site.settings import list_other_values
 
 pytestmark = [pytest.mark.slow, pytest.mark.xdist_group("description")]
 
@@ -102,22 +104,6 @@ def found_site(folder: Path, model_dir: Path) -> Path:
 @pytest.fixture
 def site(tmp_path: Path, versions: list[Path]) -> Path:
     return found_site(tmp_path / "site", versions[0])
-
-
-def carry_out(site: Path, *, passes_canary: bool = True) -> None:
-    """Leave the state that a controller leaves when it is done with the last order."""
-    folder = ReleaseFolder(site)
-    state = folder.state()
-    number, mode = folder.coming()
-    present = state.view.present
-    earlier = state.earlier
-    if number not in (0, present) and (passes_canary or mode != "trial"):
-        earlier = earlier[:-1] if mode == "back" else tuple(filter(None, (*earlier, present)))
-        present = number
-
-    order = folder.read_last_order()
-    assert order is not None
-    folder.save(RolloutState(order_id=order.id, earlier=earlier, view=RolloutView(present=present)))
 
 
 def configure(tier: Tier, site_config: str) -> NodeConfig:
@@ -279,74 +265,7 @@ def test_only_the_nodes_that_read_a_setting_start_again(
 
 # ---------------------------------------------------------------- each key
 
-VALUES: dict[str, Any] = {
-    "tenants": [{"name": "gold"}, {"name": "rest"}],
-    "providers": ["cpu"],
-    "always": ["int8"],
-    "under_pressure": ["int8"],
-    "codecs": ["fp16"],
-    "traces_url": "http://hub:4318",
-    "queue_factors": [2, 2, 2],
-    "load_factors": [1] * 7,
-    "max_similarity": 0,
-}
-"""For the keys whose type does not tell a valid value."""
 READ_BY_COMMANDS = ("name", "description", "training", "evaluation", "fit", "job")
-
-
-def list_other_values(
-    kind: Any, key: str = "", default: Any = None, needed: tuple[str, ...] = ()
-) -> Iterator[tuple[str, Any, tuple[str, ...]]]:
-    """Each key below a type, with a value that is not its default, and the settings without which
-    its table is incomplete.
-    """
-    match kind:
-        case inspect.Metadata():
-            yield from list_other_values(kind.type, key, default, needed)
-        case inspect.UnionType():
-            for member in kind.types:
-                yield from list_other_values(member, key, default, needed)
-        case inspect.DictType():
-            yield from list_other_values(kind.value_type, f"{key}.one", None, needed)
-        case inspect.StructType():
-            if kind.tag:
-                needed += (f"{key}.{kind.tag_field}={kind.tag}",)
-            needed += tuple(
-                f"{key}.{field.name}=1" for field in kind.fields if field.required and key
-            )
-            for field in kind.fields:
-                yield from list_other_values(
-                    field.type,
-                    f"{key}.{field.name}".lstrip("."),
-                    getattr(default, field.name, field.default),
-                    needed,
-                )
-        case inspect.NoneType():
-            return
-        case _:
-            yield (
-                key,
-                VALUES.get(
-                    key.rpartition(".")[2],
-                    choose_value(kind, None if default is NODEFAULT else default),
-                ),
-                needed,
-            )
-
-
-def choose_value(kind: Any, default: Any) -> Any:
-    match kind:
-        case inspect.BoolType():
-            return not default
-        case inspect.IntType():
-            return (default or 1) + (-1 if default and default == kind.le else 1)
-        case inspect.FloatType():
-            return min(1.25 * (default or 0.5), 0.9 * (kind.le or np.inf))
-        case inspect.LiteralType():
-            return next((value for value in kind.values if value != default), default)
-        case inspect.VarTupleType():
-            return [choose_value(kind.item_type, None)]
-    return "other"
 
 
 def look_up(config: Any, key: str) -> Any:
@@ -391,11 +310,11 @@ def test_each_key_is_in_force_or_refused(site: Path, versions: list[Path]) -> No
                 LoadedRelease(ReleaseFolder(site).read(release.number), {}).make_ref().max_drift
                 == value
             )
-        elif table in ("workload", "goals", "lossy"):
+        elif table in ("workload", "goals", "lossy") or key == "fit.data.private":
             assert SiteConfigurator.read_limits(
                 release.site_config
             ) != SiteConfigurator.read_limits(first.site_config), key
-        elif table == "site" or key == "fit.data.private":
+        elif table == "site":
             assert configure("device", release.site_config) != configure(
                 "device", first.site_config
             ), key

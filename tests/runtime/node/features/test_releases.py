@@ -83,6 +83,33 @@ def loaded(
     )
 
 
+def test_other_settings_are_applied_before_their_release_is_used_and_after_a_rollback() -> None:
+    node = make_device(controller=CONTROLLER.decode())
+    releases = node.node.get_feature(Releases)
+
+    def finish(ref: ReleaseRef, at_s: float, **fields: object) -> list[Instruction]:
+        event = replace(loaded(ref, OLD, at_s=at_s), settings=ref.number, **fields)
+        return of_kind(LoadRelease, node.handle(event))
+
+    tell_as_controller(node, Rollout(present=FIRST))
+    assert finish(FIRST, 1.0) == [LoadRelease(ref=FIRST, applies_settings=True)]
+    finish(FIRST, 1.0, has_applied_settings=True)
+
+    tell_as_controller(node, Rollout(present=FIRST, candidate=SECOND))
+    assert finish(SECOND, 1.0) == [], "a candidate's settings wait"
+    applying = [LoadRelease(ref=SECOND, applies_settings=True)]
+    assert of_kind(LoadRelease, tell_as_controller(node, Rollout(present=SECOND))) == applying
+
+    finish(SECOND, 1.0, error="no such provider")
+    assert releases.view == ReleaseView(present=1, held=(1,), error="no such provider")
+    assert of_kind(LoadRelease, node.handle(Tick(at_s=9.0, memory_bytes=1))) == applying
+    finish(SECOND, 9.0, has_applied_settings=True)
+    assert releases.view.present == 2
+
+    back = tell_as_controller(node, Rollout(present=FIRST))
+    assert of_kind(LoadRelease, back) == [LoadRelease(ref=FIRST, applies_settings=True)]
+
+
 def with_both(
     node: Machine, policies: tuple[FixedPolicy | None, FixedPolicy | None] = (None, None)
 ) -> Machine:
