@@ -23,6 +23,7 @@ from drlctl.runtime.host.extras import list_requirements
 from drlctl.runtime.host.limits import count_usable_processors, read_free_memory_bytes
 from drlctl.runtime.host.software import find_version
 from drlctl.runtime.messages import Ping
+from drlctl.runtime.models.folders import KEY_DIGITS
 from drlctl.runtime.storage.files import get_cache_dir, get_models_dir
 from drlctl.runtime.transport.frames import from_frames, to_frames
 from drlctl.runtime.transport.sockets import Context, Poller
@@ -268,9 +269,9 @@ def _check_cache() -> Check:
 
 def _check_models() -> Check:
     builds = Counter[str]()  # a model is there again for each change of its code or options
-    for path in sorted(
-        {*get_cache_dir().rglob(MANIFEST_NAME), *get_models_dir().rglob(MANIFEST_NAME)}
-    ):
+    # The folder of models may have a user's own files too.
+    own = get_models_dir().glob(f"*-{'[0-9a-f]' * KEY_DIGITS}/{MANIFEST_NAME}")
+    for path in sorted({*get_cache_dir().rglob(MANIFEST_NAME), *own}):
         try:
             manifest = load_manifest(path.parent)
         except DrlctlError as exc:
