@@ -59,22 +59,26 @@ def configure(machine: Machine, topology: Topology) -> None:
     configure_machine(machine, config, make_dependencies(), MANIFEST.full_reference_s)
 
 
+def list_parts(value: Any, seen: set[int]) -> list[tuple[object, object]]:
+    """The items of a collection, or the attributes of an object of drlctl at its first visit."""
+    if isinstance(value, dict | list | tuple):
+        return list(value.items() if isinstance(value, dict) else enumerate(value))
+    if not type(value).__module__.startswith("drlctl") or id(value) in seen:
+        return []
+
+    if not (isinstance(value, msgspec.Struct) and value.__struct_config__.frozen):
+        seen.add(id(value))
+    slots = getattr(value, "__struct_fields__", None) or getattr(value, "__slots__", None)
+    return [(name, getattr(value, name)) for name in slots or sorted(vars(value))]
+
+
 def flatten(value: Any, path: str, seen: set[int]) -> Iterator[tuple[str, object]]:
-    """Each plain value that can be reached from a machine, with its path."""
+    """Each plain value and each type that can be reached from a machine, with its path."""
     if value is None or isinstance(value, str | bytes | int | float):
         yield path, value
         return
-    if isinstance(value, dict | list | tuple):
-        parts = value.items() if isinstance(value, dict) else enumerate(value)
-    elif type(value).__module__.startswith("drlctl") and id(value) not in seen:
-        is_constant = isinstance(value, msgspec.Struct) and value.__struct_config__.frozen
-        seen |= set() if is_constant else {id(value)}
-        slots = getattr(value, "__struct_fields__", None) or getattr(value, "__slots__", None)
-        parts = [(name, getattr(value, name)) for name in slots or sorted(vars(value))]
-    else:
-        yield path, type(value).__name__
-        return
-    for name, part in parts:
+    yield path, type(value).__name__
+    for name, part in list_parts(value, seen):
         if name not in UNLIKE and part is not MANIFEST:
             yield from flatten(part, f"{path}.{name}", seen)
 
