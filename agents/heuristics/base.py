@@ -82,7 +82,7 @@ class Cuts:
         links = ("uplink_bytes", "wan_bytes")
         self._bytes = np.array([cost_model.mean(link) for link in links])[:, :, None]
         self._per_file_byte = np.array(
-            [cost_model.mixture @ cost_model.per_file_byte[link] for link in links]
+            [cost_model.average(cost_model.per_file_byte[link]) for link in links]
         )[:, :, None]
         """[2, D, 1] extra bytes on each link, per byte by which an image file exceeds the mean."""
         self._mean_file_bytes = cost_model.mean_input_bytes

@@ -416,7 +416,7 @@ class CostModel(msgspec.Struct, frozen=True, kw_only=True, dict=True, omit_defau
     def mixture(self) -> np.ndarray:
         """The share of each exit path in each decision, float64 [D, V].
 
-        Its product with values of exit paths gives their means.
+        Its size grows with the square of D, so it is for an action set. `average` is for any D.
         """
         mixture = np.zeros((self.num_decisions, self.num_exit_paths))
         owners = np.array(self.exit_path_decision)
@@ -432,7 +432,22 @@ class CostModel(msgspec.Struct, frozen=True, kw_only=True, dict=True, omit_defau
         Returns:
             The means, weighted by the exit paths' shares, float64 [D].
         """
-        return self.mixture @ np.array(getattr(self, fact))
+        return self.average(np.array(getattr(self, fact), np.float64))
+
+    def average(self, values: np.ndarray) -> np.ndarray:
+        """Average values of exit paths, [V] or [..., V, N], over each decision."""
+        if self.has_small_mixture:
+            return self.mixture @ values
+        firsts = np.unique(self.exit_path_decision, return_index=True)[1]
+        shares = np.array(self.exit_path_share)
+        if values.ndim == 1:
+            return np.add.reduceat(values * shares, firsts)
+        return np.add.reduceat(values * shares[:, None], firsts, axis=-2)
+
+    @property
+    def has_small_mixture(self) -> bool:
+        """Whether `mixture` takes at most 8 MB. A product with it is then the fastest average."""
+        return self.num_decisions * self.num_exit_paths <= 1 << 20
 
     @cached_property
     def exit_path_ends(self) -> np.ndarray:

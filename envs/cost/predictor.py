@@ -248,12 +248,13 @@ class Predictor:
         self.price_of_miss = price_miss(cost_model.objective, cost_model.deadline_s)
         self._dtype = np.dtype(dtype)
         self._exit_paths = BySize(lambda num: Timeline(cost_model.num_exit_paths, num, dtype))
+        self._has_early_exit = cost_model.num_exit_paths > cost_model.num_decisions
         self._mixture: FloatArray | None = None
         """[D, V] the probability of each exit path under each decision.
 
-        It is None if each decision has only one.
+        It is None if each decision has only one, or if it would be large.
         """
-        if cost_model.num_exit_paths > cost_model.num_decisions:
+        if self._has_early_exit and cost_model.has_small_mixture:
             self._mixture = cost_model.mixture.astype(dtype)
 
         # For the latency and the probability of a miss.
@@ -312,18 +313,24 @@ class Predictor:
             them.
         """
         exit_paths = self.run_exit_paths(raw)
-        if self._mixture is None:
+        if not self._has_early_exit:
             return exit_paths
 
         if exit_paths.mixed is None:
-            num_decisions = len(self._mixture)
+            num_decisions = self.cost_model.num_decisions
             exit_paths.mixed = Timeline(num_decisions, len(raw), self._dtype, exit_paths.inputs)
 
         timeline = exit_paths.mixed
-        np.matmul(self._mixture, exit_paths.rows, out=timeline.rows)
+        timeline.rows[...] = self._average(exit_paths.rows)
         timeline.contended = exit_paths.contended
         timeline.goal_prices = exit_paths.goal_prices
         return timeline
+
+    def _average(self, values: FloatArray) -> FloatArray:
+        """Average values [..., V, N] of exit paths over each decision, to [..., D, N]."""
+        if self._mixture is None:
+            return self.cost_model.average(values)
+        return self._mixture @ values
 
     def run_exit_paths(self, raw: RawState) -> Timeline:
         """Predict every exit path in N states, into reused buffers.
@@ -578,7 +585,7 @@ class Predictor:
         exit_paths = self._exit_paths[len(raw)]
         miss_price = exit_paths.goal_prices[0] * exit_paths.miss
         budget_price = (self.price_goals(exit_paths) - miss_price) / self.price_of_miss
-        return timeline.miss + self.cost_model.mixture @ budget_price
+        return timeline.miss + self.cost_model.average(budget_price)
 
     def drop_overloading(self, allowed: BoolArray, timeline: Timeline) -> BoolArray:
         """Remove the decisions that let the queue grow, if a less accurate one keeps up.
@@ -614,7 +621,7 @@ class Predictor:
         """
         fields: dict[str, Any] = {}
         for name, values in self._compute_components(self.run_exit_paths(raw)).items():
-            means = values if self._mixture is None else self._mixture @ values
+            means = self._average(values) if self._has_early_exit else values
             fields[name] = np.array(means.T, self._dtype, order="C")
         return Prediction(allowed=self.find_allowed(raw), **fields)
 

@@ -6,7 +6,7 @@ import msgspec
 import numpy as np
 import pytest
 
-from drlctl.envs.cost.action_set import build_action_set
+from drlctl.envs.cost.action_set import build_action_set, sample_states
 from drlctl.envs.cost.exit_paths import FACTS, find_correct_predictions, list_exit_paths
 from drlctl.envs.cost.model import CostModel, build_cost_model, list_valid_decisions
 from drlctl.envs.cost.predictor import Predictor
@@ -229,3 +229,18 @@ def test_a_timeline_has_the_present_inputs_after_batches_of_other_sizes(model: C
         predictor.run_exit_paths(RawState.empty(num))
     raw.device_backlog_s = 0.25
     assert predictor.run(raw).inputs["device_backlog_s"][0] == pytest.approx(0.25)
+
+
+def test_many_decisions_need_no_square_matrix(
+    model: CostModel, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Their means are those that the matrix gives."""
+    states = sample_states(model, 3, np.random.default_rng(0))
+    expected_s = model.mean("edge_s")
+    expected_rows = Predictor(model).run(states).rows
+
+    monkeypatch.setattr(CostModel, "has_small_mixture", False)
+    monkeypatch.delattr(CostModel, "mixture")
+    large = msgspec.structs.replace(model)
+    np.testing.assert_allclose(large.mean("edge_s"), expected_s)
+    np.testing.assert_allclose(Predictor(large).run(states).rows, expected_rows)
