@@ -2,21 +2,25 @@
 
 from __future__ import annotations
 
-import csv
-import gzip
-import zlib
-from datetime import UTC, datetime
+import re
+import unicodedata
 from functools import lru_cache
+from itertools import pairwise
+from pathlib import Path
 
 import numpy as np
 
 from drlctl.runtime.errors import InvalidConfig
+from drlctl.runtime.storage.tables import Table, read_table
 
 DEVICE_HEADER = ["time_s", "device"]
-"""The header of a file whose second column names the device of each arrival.
+"""The columns of a file that names the device of each arrival.
 
 A scenario's devices replay these devices in turn.
 """
+TIME_COLUMNS = ("time_s", "timestamp", "time", "datetime", "date_time", "t", "seconds", "arrival_s")
+_DATE = re.compile(r"\d{4}-\d\d-\d\d")
+_CLOCK = re.compile(r"\d\d:\d\d.*")
 ROUNDING = 1e-6
 BURST_REQUESTS = 32
 """About the number of requests over which a device averages its load."""
@@ -82,57 +86,99 @@ def find_burst_gap(path: str) -> float:
 @lru_cache(maxsize=4)
 def _read_relative_gaps(path: str) -> list[np.ndarray]:
     """Read the gaps between each device's sorted times, divided by the mean of all gaps."""
-    rows = _read_rows(path)
-    # Without DEVICE_HEADER as the first row, all times are of one device.
-    names_devices = bool(rows) and rows[0][1] == DEVICE_HEADER
+    table = read_table(Path(path), [*TIME_COLUMNS, "device"], InvalidConfig, pads_rows=True)
+    columns = _choose_time_columns(table)
+    if table.layout.has_header:
+        table.report_unused([*columns, "device"])
 
+    names_devices = table.has("device")
     by_device: dict[str, list[float]] = {}
-    for place, (number, row) in enumerate(rows):
-        time_s = _parse_seconds(row[0])
-        if time_s is not None:
-            device = row[-1] if names_devices else ""
-            by_device.setdefault(device, []).append(time_s)
-        elif place > 0:  # the first line may be a header
-            raise InvalidConfig(
-                f"{path}, line {number}: expected seconds or a time like 2026-01-31 08:00:00.25,"
-                f" got {row[0][:40]!r}"
-            )
-
-    fewest = min((len(set(times_s)) for times_s in by_device.values()), default=0)
-    if fewest < 2:
-        raise InvalidConfig(
-            f"{path}: expected at least two different times in the first column, got {fewest}"
-        )
+    for row in table.rows:
+        time_s = row.parse_seconds(" ".join(map(row.text, columns)), columns[-1])
+        device = unicodedata.normalize("NFC", row.text("device")) if names_devices else ""
+        by_device.setdefault(device, []).append(time_s)
+    _check_devices(by_device, path)
 
     gaps = [np.diff(np.sort(times_s)) for times_s in by_device.values()]
     mean_s = np.concatenate(gaps).mean()
     return [each / mean_s for each in gaps]
 
 
-def _read_rows(path: str) -> list[tuple[int, list[str]]]:
-    """Read the line number and the first two cells of each row that is not empty."""
-    open_file = gzip.open if path.endswith(".gz") else open
+def _check_devices(by_device: dict[str, list[float]], path: str) -> None:
+    """Raise InvalidConfig unless each device has a gap, and its name has one spelling."""
+    spellings: dict[str, str] = {}
+    for device, times_s in by_device.items():
+        if (other := spellings.setdefault(device.casefold(), device)) != device:
+            raise InvalidConfig(
+                f"{path} has the devices {other!r} and {device!r}; spell a device in one way"
+            )
+        if len(set(times_s)) < 2:
+            whose = f" of the device {device!r}" if len(by_device) > 1 else ""
+            raise InvalidConfig(f"{path}: expected at least two different times{whose}, got 1")
+
+
+def _choose_time_columns(table: Table) -> list[str]:
+    """The column with the arrival times, or the two with their dates and their times of day."""
+    columns = table.columns or table.header
+    column = _choose_time_column(table, columns)
+    first_row = table.rows[0]
+    dates = [name for name in columns if _DATE.fullmatch(first_row.text(name))]
+    clocks = [name for name in columns if _CLOCK.fullmatch(first_row.text(name))]
+    if column in clocks and dates:
+        return [dates[0], column]
+    if column in dates and clocks:
+        return [column, clocks[0]]
+    if column in dates and len(columns) > 1:
+        raise first_row.make_error(
+            column, "expected a time like 2026-01-31 08:00:00.25, got only a date"
+        )
+    return [column]
+
+
+def _choose_time_column(table: Table, columns: list[str]) -> str:
+    """The column that is named like a time, or else the first. Raises if that is ambiguous."""
+    first, *others = columns
+    named = table.find(TIME_COLUMNS)
+    first_cell = table.rows[0].text(first)
+    if _DATE.fullmatch(first_cell):
+        return named or first
+    if _DATE.match(first_cell) or named == first or not others:
+        return first
+
+    numbers = _read_numbers(table, first)
+    counts_rows = bool(numbers) and all(b - a == 1 for a, b in pairwise(numbers))
+    if named and (table.has("time_s") or counts_rows or not numbers):
+        return named
+
+    rivals = [named] if named else [name for name in others if counts_rows and _rises(table, name)]
+    if rivals:
+        raise InvalidConfig(
+            f"{table.path}: the arrival times may be in the column {first!r} or {rivals[0]!r}; name"
+            " theirs time_s in a header"
+        )
+    if _may_have_decimal_commas(table):
+        raise InvalidConfig(
+            f"{table.rows[0].place}: {','.join(table.rows[0].cells)!r} may be one number or two"
+            " columns; add a header, such as time_s or time_s,size"
+        )
+    return first
+
+
+def _read_numbers(table: Table, column: str) -> list[float]:
+    """The numbers or timestamps in a column, or none if it has anything else."""
     try:
-        with open_file(path, "rt", encoding="utf-8-sig", newline="") as file:
-            rows = enumerate(csv.reader(file), start=1)
-            return [(number, row[:2]) for number, row in rows if row]
-    except (OSError, EOFError, zlib.error, csv.Error, UnicodeDecodeError) as exc:
-        raise InvalidConfig(f"cannot read workload.arrivals {path}: {exc}") from exc
+        return [row.parse_seconds(row.text(column), column) for row in table.rows]
+    except InvalidConfig:
+        return []
 
 
-def _parse_seconds(cell: str) -> float | None:
-    """Parse a number of seconds or an ISO timestamp. Returns None for anything else."""
-    try:
-        if abs(float(cell)) < 1e18:
-            return float(cell)
-        return None
-    except ValueError:
-        return _parse_timestamp_s(cell.strip())
+def _rises(table: Table, column: str) -> bool:
+    numbers = _read_numbers(table, column)
+    return len(set(numbers)) > 1 and numbers == sorted(numbers)
 
 
-def _parse_timestamp_s(text: str) -> float | None:
-    try:
-        moment = datetime.fromisoformat(text)
-    except ValueError:
-        return None
-    return moment.replace(tzinfo=moment.tzinfo or UTC).timestamp()
+def _may_have_decimal_commas(table: Table) -> bool:
+    """Whether the file has no header, and only rows like `0,25`."""
+    if table.layout.has_header or table.layout.separator != "," or len(table.header) != 2:
+        return False
+    return all("".join(row.cells).isdecimal() for row in table.rows)

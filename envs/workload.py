@@ -62,9 +62,10 @@ class WorkloadConfig(Config, kw_only=True):
     arrivals: FilePath = ""
     """CSV file, maybe gzipped, with measured arrival times to replay.
 
-    Its first column has seconds or ISO timestamps. Each device begins at a random line. All gaps
-    are scaled by one factor, so that the mean rate is that of the keys above. With the header
-    `time_s,device`, each device has its own lines, and all begin equally long before their last.
+    The column `time_s`, or else the first, has seconds or ISO timestamps. Each device begins at a
+    random line. All gaps are scaled by one factor, so that the mean rate is that of the keys above.
+    With a column `device`, each device has its own lines, and all begin equally long before their
+    last.
     Default: times are drawn.
     """
     arrivals_from_start: bool = False

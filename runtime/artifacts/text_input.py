@@ -20,6 +20,7 @@ from drlctl.runtime.artifacts.tokenizer import TextEncoder, load_encoder
 from drlctl.runtime.errors import InvalidModel, InvalidTensor, OutOfMemory
 from drlctl.runtime.host.limits import read_free_memory_bytes
 from drlctl.runtime.host.software import find_version
+from drlctl.runtime.storage.text import decode
 
 TOKEN_INPUTS = ("input_ids", "attention_mask", "token_type_ids")
 """The inputs of a network that a tokenizer fills."""
@@ -84,17 +85,14 @@ def are_token_inputs(types: Sequence[TensorType]) -> bool:
 def decode_text(content: bytes | bytearray | memoryview) -> str:
     """The text in a body or file.
 
-    Raises InvalidTensor if it is no UTF-8, or too long even with four bytes per character.
+    Raises InvalidTensor if it is no text, or too long even with four bytes per character.
     """
     if len(content) > 4 * MAX_TEXT_CHARS:
         raise InvalidTensor(
             f"a request has at most {MAX_TEXT_CHARS} characters, got {len(content)} bytes; split"
             " the text"
         )
-    try:
-        return bytes(content).decode("utf-8-sig")
-    except UnicodeError as exc:
-        raise InvalidTensor(f"the model takes text, which must be UTF-8: {exc}") from exc
+    return decode(bytes(content), "the model's input", InvalidTensor)
 
 
 def tokenize(spec: TextInput, texts: Sequence[str], types: Sequence[TensorType]) -> Tokens:

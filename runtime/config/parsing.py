@@ -31,6 +31,7 @@ import msgspec
 from msgspec.structs import replace
 
 from drlctl.runtime.errors import InvalidConfig, find_similar_name
+from drlctl.runtime.storage.text import read_text
 
 T = TypeVar("T")
 S = TypeVar("S", bound=msgspec.Struct)
@@ -151,11 +152,10 @@ def load_toml(path: Path) -> dict[str, Any]:
 
     Raises InvalidConfig if it cannot be read or parsed, or contains an infinite number or NaN.
     """
+    text = read_text(path, InvalidConfig)
     try:
-        return tomllib.loads(path.read_text(encoding="utf-8"), parse_float=_parse_finite)
-    except OSError as exc:
-        raise InvalidConfig(f"cannot read {path}: {exc.strerror}") from exc
-    except ValueError as exc:  # from tomllib, decoding and _parse_finite
+        return tomllib.loads(text, parse_float=_parse_finite)
+    except ValueError as exc:  # from tomllib and _parse_finite
         raise InvalidConfig(f"{path} is not valid TOML: {exc}") from exc
 
 

@@ -21,6 +21,7 @@ from typing import BinaryIO, Literal, TypeVar
 import msgspec
 
 from drlctl.runtime.errors import DrlctlError, InvalidConfig, InvalidInput
+from drlctl.runtime.storage.text import report_skipped
 
 T = TypeVar("T")
 
@@ -38,6 +39,14 @@ _NOT_SUPPORTED = frozenset(
 """Errors of file systems for operations that they do not support."""
 _AT_FDCWD = -100
 _RENAME_EXCHANGE = 2
+SYSTEM_FOLDERS = frozenset(
+    {
+        *("__MACOSX", "$RECYCLE.BIN", "System Volume Information", "lost+found"),
+        *("@eaDir", "#recycle", "#snapshot"),  # Synology
+        *("@Recycle", "@Recently-Snapshot", "@__thumb"),  # QNAP
+    }
+)
+"""Folders in which operating systems and NAS keep thumbnails and deleted files."""
 
 
 def write_atomically(path: Path, data: bytes) -> None:
@@ -97,21 +106,33 @@ def resolve_below(folder: Path, name: str) -> Path | None:
 
 
 def list_visible(folder: Path, pattern: str = "*") -> list[Path]:
-    """The sorted paths in a folder of data that match a pattern, such as "**/*".
+    """The sorted paths in a folder of data that match a pattern, which may begin with "**/".
 
-    Empty if the folder does not exist.
+    Empty if the folder does not exist. Links are followed, unless they lead back up.
 
-    Hidden files and folders are left out, such as `.ipynb_checkpoints` and `._0.png`, and so is
-    `__MACOSX` from the archives of macOS.
+    Hidden files and folders are left out, such as `.ipynb_checkpoints` and `._0.png`, and so are
+    SYSTEM_FOLDERS.
     """
-    found = sorted(folder.glob(pattern))
-    return [
-        path
-        for path in found
-        if not any(
-            part.startswith(".") or part == "__MACOSX" for part in path.relative_to(folder).parts
-        )
-    ]
+    own_pattern = pattern.removeprefix("**/")
+    found = [path for path in folder.glob(own_pattern) if _is_visible(path)]
+    if own_pattern != pattern:
+        for inner in list_visible(folder, "*/"):
+            found += list_visible(inner, pattern)
+    return sorted(found)
+
+
+def _is_visible(path: Path) -> bool:
+    if path.name.startswith(".") or path.name in SYSTEM_FOLDERS:
+        return False
+    if not path.is_symlink():
+        return True
+
+    if not path.exists():
+        report_skipped(f"{path}, which is a link to nothing")
+        return False
+    target = path.resolve()
+    above = path.absolute().parents
+    return not any(each.resolve().is_relative_to(target) for each in above)
 
 
 def replace_directory(path: Path, files: Mapping[str, bytes]) -> None:

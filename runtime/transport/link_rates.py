@@ -6,9 +6,9 @@ trace is piecewise constant on a grid of `GRID_S`, and repeats after its end.
 
 from __future__ import annotations
 
-import gzip
 import math
 import zlib
+from collections.abc import Iterator
 from functools import lru_cache
 from itertools import pairwise
 from pathlib import Path
@@ -20,6 +20,8 @@ import numpy as np
 from drlctl.runtime.config.parsing import Config, FilePath
 from drlctl.runtime.errors import InvalidConfig
 from drlctl.runtime.messages.common import Positive
+from drlctl.runtime.storage.tables import Row, is_table_file, read_table
+from drlctl.runtime.storage.text import read_text
 
 GRID_S = 0.1
 """Time step of a trace."""
@@ -30,6 +32,8 @@ LONGEST_TRACE_S = 86_400.0
 FLOOR_BYTES_PER_S = 1.0
 """Lowest rate, also during outages, so that every transfer ends."""
 
+_TIME_COLUMNS = ("t", "time_s", "seconds")
+_RATE_COLUMNS = ("mbps", "Mbit/s")
 _LINK_SALT = {"uplink": 1, "wan": 2}
 _DIRECTION_SALT = {"up": 1, "down": 2}
 
@@ -75,26 +79,26 @@ class CellularRate(Config, kw_only=True, tag_field="kind", tag="cellular"):
 
 
 class TraceRate(Config, kw_only=True, tag_field="kind", tag="trace"):
-    """Replays a JSON-lines file (or .gz) of traces, each with `t` in seconds and `mbps` in Mbit/s.
+    """Replays a file of measured traces, each with `t` in seconds and `mbps` in Mbit/s.
 
-    The seed selects one of the matching lines, and the start in it. Times must not decrease. Each
-    rate holds until the next time. An episode plays the whole line, or one day of it, before it
+    The seed selects one of the matching traces, and the start in it. Times must not decrease. Each
+    rate holds until the next time. An episode plays the whole trace, or one day of it, before it
     repeats.
     """
 
     path: FilePath
-    """Trace file: JSON lines with the lists `t` (s) and `mbps` (Mbit/s); may be gzipped.
+    """A .csv file with the columns `t` and `mbps`, or JSON lines with such lists; may be gzipped.
 
     The path is relative to the scenario file.
     """
     tech: str = ""
-    """Use only lines with this `tech`. Default: all."""
+    """Use only traces with this `tech`. Default: all."""
     direction: str = ""
-    """Use only lines with this `direction`. Default: all."""
+    """Use only traces with this `direction`. Default: all."""
     scale: Positive = 1.0
     """Factor by which the rates are multiplied."""
     from_start: bool = False
-    """Whether an episode begins at the start of its line."""
+    """Whether an episode begins at the start of its trace."""
 
     def describe(self) -> str:
         """The rate in words."""
@@ -197,9 +201,13 @@ class _Label(msgspec.Struct, frozen=True):
     tech: str | None = None
     direction: str | None = None
 
+    def matches(self, tech: str, direction: str) -> bool:
+        """Whether the trace has these properties. An empty one matches all."""
+        return tech in ("", self.tech) and direction in ("", self.direction)
+
 
 class _Trace(msgspec.Struct, frozen=True):
-    """The measurements of one line."""
+    """The measurements of one trace."""
 
     t: list[float]
     mbps: list[float]
@@ -228,36 +236,65 @@ class _Trace(msgspec.Struct, frozen=True):
 
 @lru_cache(maxsize=8)
 def _read_traces(path: str, tech: str, direction: str) -> tuple[tuple[np.ndarray, np.ndarray], ...]:
-    """(seconds from the start, bytes per second) for each matching line.
+    """(seconds from the start, bytes per second) for each matching trace.
 
     Raises InvalidConfig with the line of an error.
     """
-    traces = []
-    try:
-        with (gzip.open if path.endswith(".gz") else open)(path, "rb") as file:
-            for number, text in enumerate(file, start=1):
-                trace = _read_trace(text, tech, direction, f"rate trace {path}, line {number}")
-                if trace is not None:
-                    times_s = np.array(trace.t)
-                    traces.append((times_s - times_s[0], np.array(trace.mbps) * 1e6 / 8))
-    except (OSError, EOFError, zlib.error) as exc:
-        raise InvalidConfig(f"cannot read rate trace {path}: {exc}") from exc
-
+    read = _read_table_traces if is_table_file(path) else _read_json_traces
+    traces = tuple(
+        (np.array(trace.t) - trace.t[0], np.array(trace.mbps) * 1e6 / 8)
+        for trace in read(Path(path), tech, direction)
+    )
     if not traces:
         raise InvalidConfig(
             f"rate trace {path}: no line with tech={tech!r} and direction={direction!r}"
         )
-    return tuple(traces)
+    return traces
 
 
-def _read_trace(text: bytes, tech: str, direction: str, place: str) -> _Trace | None:
+def _read_table_traces(path: Path, tech: str, direction: str) -> Iterator[_Trace]:
+    """The matching traces of a CSV file. Rows with the same `tech` and `direction` are one."""
+    labels = ("tech", "direction")
+    table = read_table(path, [*_TIME_COLUMNS, *_RATE_COLUMNS, *labels], InvalidConfig)
+    time, rate = table.find(_TIME_COLUMNS), table.find(_RATE_COLUMNS)
+    if not time or not rate or rate == "MBps":  # these are megabytes
+        raise InvalidConfig(
+            f"rate trace {path}: expected the columns t, in seconds, and mbps, in Mbit/s; got"
+            f" {', '.join(table.columns):.200}"
+        )
+    table.report_unused([time, rate, *labels])
+
+    by_label: dict[_Label, list[Row]] = {}
+    for row in table.rows:
+        label = _Label(*(row.text(name).casefold() if table.has(name) else None for name in labels))
+        by_label.setdefault(label, []).append(row)
+
+    for label, rows in by_label.items():
+        if not label.matches(tech.casefold(), direction.casefold()):
+            continue
+        times_s = [row.parse_seconds(row.text(time), time) for row in rows]
+        mbps = [row.number(rate) for row in rows]
+        try:
+            yield _Trace(times_s, mbps)
+        except ValueError as exc:
+            raise InvalidConfig(f"the rate trace from {rows[0].place} on: {exc}") from exc
+
+
+def _read_json_traces(path: Path, tech: str, direction: str) -> Iterator[_Trace]:
+    """The matching traces of a file with one in each line."""
+    for number, text in enumerate(read_text(path, InvalidConfig).split("\n"), start=1):
+        place = f"rate trace {path}, line {number}"
+        if text.strip() and (trace := _read_trace(text, tech, direction, place)):
+            yield trace
+
+
+def _read_trace(text: str, tech: str, direction: str, place: str) -> _Trace | None:
     """The trace of one line; None if it does not match. Raises InvalidConfig."""
     try:
-        label = msgspec.json.decode(text, type=_Label)
-        if (tech and label.tech != tech) or (direction and label.direction != direction):
+        if not msgspec.json.decode(text, type=_Label).matches(tech, direction):
             return None
         return msgspec.json.decode(text, type=_Trace)
-    except (msgspec.MsgspecError, UnicodeDecodeError) as exc:
+    except msgspec.MsgspecError as exc:
         raise InvalidConfig(
             f"{place}: {exc}; expected a JSON object with `t` (s) and `mbps`, lists of numbers"
             " without null and NaN: leave out the times of a gap, then the rate before it holds"

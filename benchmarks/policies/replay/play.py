@@ -27,8 +27,9 @@ from drlctl.runtime.host.progress import Progress
 from drlctl.runtime.messages import Decision, Observation
 from drlctl.runtime.profiling.profile import Profile, list_tier_stages
 from drlctl.runtime.profiling.tables.assemble import build_table_profile
-from drlctl.runtime.profiling.tables.cells import CsvRow, read_rows
+from drlctl.runtime.profiling.tables.cells import fill, list_columns, read_rows
 from drlctl.runtime.storage.files import write_atomically, write_json
+from drlctl.runtime.storage.tables import Row
 
 PLAYED_NAME = "replay.json"
 NUM_REQUESTS = 100
@@ -256,20 +257,22 @@ class _Stage:
         Raises InvalidConfig for one that the measurements do not have.
         """
         if not config.file:
-            return [self._decision(config, CsvRow("", {}))]
+            return [self._decision(config, None)]
+        columns = list_columns(map(str, (config.variant, *config.cuts, config.exit)))
         return [
             self._decision(config, row)
-            for row in read_rows(self._folder.find(config.file), config.where)
+            for row in read_rows(self._folder.find(config.file), config.where, columns)
         ]
 
-    def _decision(self, config: DecisionConfig, row: CsvRow) -> Decision:
+    def _decision(self, config: DecisionConfig, row: Row | None) -> Decision:
         profile = self._system.profile
         blocks = profile.table_cuts
-        variant = row.fill(config.variant) or next(iter(profile.variants))
-        numbers = [
-            row.fill(str(value))
-            for value in (*config.cuts, blocks[-1] if config.exit is None else config.exit)
-        ]
+        last = blocks[-1] if config.exit is None else config.exit
+        variant, *numbers = (
+            fill(str(value), row) if row else str(value)
+            for value in (config.variant, *config.cuts, last)
+        )
+        variant = variant or next(iter(profile.variants))
         try:
             p, q, end = (blocks.index(int(number)) for number in numbers)
             exit = profile.exit_ends.index(end)
@@ -282,9 +285,10 @@ class _Stage:
             )
             self.cost_model.find(decision)
         except (ValueError, InvalidDecision) as exc:
+            place = row.place if row else self._experiment.name
             exits = ", ".join(str(blocks[end]) for end in profile.exit_ends)
             raise InvalidConfig(
-                f"{row.place or self._experiment.name}: the tables do not have the decision with"
+                f"{place}: the tables do not have the decision with"
                 f" cuts {', '.join(numbers[:2])}, a prediction after block {numbers[2]}, and"
                 f" variant {variant!r}. They have cuts up to {blocks[-1]}, answers after {exits},"
                 f" and the variants {', '.join(profile.variants)}; not every variant has every cut"

@@ -165,7 +165,7 @@ class Folder(msgspec.Struct, frozen=True):
 
     def numbers(self, column: Column) -> list[float]:
         """The numbers in a column. Raises InvalidTable."""
-        rows = read_rows(self.find(column.file), column.where)
+        rows = read_rows(self.find(column.file), column.where, [column.column])
         return [row.number(column.column) * column.scale for row in rows]
 
     def settings(self, experiment: Experiment) -> dict[str, Any]:

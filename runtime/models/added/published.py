@@ -26,6 +26,7 @@ from msgspec.structs import replace
 from drlctl.runtime.artifacts.text_input import MAX_TOKENS, TextInput
 from drlctl.runtime.errors import InvalidModel
 from drlctl.runtime.models.spec.settings import ASSUMED, Settings, Source
+from drlctl.runtime.storage.text import read_text
 
 log = logging.getLogger(__name__)
 
@@ -113,9 +114,10 @@ def _parse(path: Path, kind: type[T]) -> T:
 
     Python's parser is needed, because transformers writes `Infinity`.
     """
+    text = read_text(path, InvalidModel)
     try:
-        content = json.loads(path.read_bytes())
-    except (OSError, ValueError, RecursionError) as exc:
+        content = json.loads(text)
+    except (ValueError, RecursionError) as exc:
         raise InvalidModel(f"cannot read {path} as JSON: {exc}; correct or remove it") from exc
     return _convert(content, kind, path)
 

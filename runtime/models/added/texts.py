@@ -16,6 +16,7 @@ from drlctl.runtime.artifacts.text_input import TextInput, are_token_inputs, tok
 from drlctl.runtime.errors import InvalidDataset, InvalidModel
 from drlctl.runtime.models.added.imported_files import import_file
 from drlctl.runtime.models.added.published import TOKENIZER, read_text_settings
+from drlctl.runtime.storage.text import read_text
 
 SUFFIXES = (".txt", ".tsv")
 MAX_SAMPLES = 10_000
@@ -99,13 +100,7 @@ def read_texts(file: Path) -> list[list[str]]:
 
     Raises InvalidDataset.
     """
-    try:
-        lines = file.read_text(encoding="utf-8-sig").split("\n")
-    except (OSError, UnicodeError) as exc:
-        raise InvalidDataset(
-            f"cannot read texts from {file}: {exc}; expected UTF-8 with one text on each line"
-        ) from exc
-
+    lines = read_text(file, InvalidDataset).split("\n")
     samples = [line.split("\t") for line in lines if line.strip()]
     if not samples or max(map(len, samples)) > 2:
         raise InvalidDataset(

@@ -7,7 +7,8 @@ optional ones:
     classes   names of the outputs
 
 An input of an ONNX file that is the same for all examples may have an array without the first axis.
-A file of `numpy.save` has one array, which is called `input`.
+A file of `numpy.save` has one array, which is called `input`. A CSV file has an example in
+each row (tabular.py).
 """
 
 from __future__ import annotations
@@ -23,6 +24,8 @@ from numpy.lib.npyio import NpzFile
 
 from drlctl.runtime.artifacts.tensor_types import TEXT, TensorType, to_message
 from drlctl.runtime.errors import InvalidDataset
+from drlctl.runtime.models.datasets.tabular import Features, read_features, read_labels
+from drlctl.runtime.storage.tables import is_table_file
 
 T = TypeVar("T")
 
@@ -40,20 +43,29 @@ class Arrays(NamedTuple):
     labels: np.ndarray | None
     """int64 [N]"""
     classes: tuple[str, ...]
+    features: Features | None = None
+    """The columns of a CSV file.
+
+    Its cells have no type, so `split_by_example` reads them with those of the network's inputs. Its
+    `classes` are in alphabetical order, which need not be that of the network's outputs.
+    """
 
 
 def is_array_file(source: str | Path) -> bool:
     """Whether a file has arrays, according to its suffix."""
-    return Path(source).suffix.lower() in SUFFIXES
+    return Path(source).suffix.lower() in SUFFIXES or is_table_file(source)
 
 
 def read_arrays(path: Path, names: Collection[str] = ()) -> Arrays:
-    """Read a file of `numpy.savez` or `numpy.save`, without pickle.
+    """Read a file of `numpy.savez` or `numpy.save`, without pickle, or a CSV file.
 
     `names`: those of the network's inputs, which may be `labels` too.
 
     Raises InvalidDataset if it cannot be read or is not as described.
     """
+    if is_table_file(path):
+        return _read_table(path, names)
+
     inputs = _read(path)
     extras = {
         name: inputs.pop(name) for name in (LABELS, CLASSES) if name in inputs and name not in names
@@ -105,7 +117,13 @@ def split_by_example(
 
     `source`: for the message of InvalidDataset.
     """
-    arrays = order_inputs(found.inputs, [own.name for own in types], source)
+    names = [own.name for own in types]
+    if found.features is None:
+        arrays = order_inputs(found.inputs, names, source)
+    else:
+        keys = order_inputs({key: key for key in found.inputs}, names, source)
+        arrays = list(map(found.features.read_for, keys, types))
+
     # The network's only input is a row of numbers of any length, and the file has one such row
     # without labels.
     takes_one_row = len(types) == 1 and types[0].shape == (None,) and types[0].dtype != TEXT
@@ -162,6 +180,17 @@ def _shape_examples(array: np.ndarray, own: TensorType, source: object) -> np.nd
         f"the input {own.name!r} is {own}, but {source} has {list(array.shape)} for it; the first"
         " axis counts the examples"
     )
+
+
+def _read_table(path: Path, names: Collection[str]) -> Arrays:
+    features, label = read_features(path, names)
+    labels, classes = read_labels(features.table, label) if label else (None, ())
+    # An input with a column of its own may be text. Only a graph, which has `names`, can tell.
+    inputs = {
+        name: features.read(name, TEXT if names and len(columns) == 1 else "float32")
+        for name, columns in features.columns.items()
+    }
+    return Arrays(inputs, labels, classes, features)
 
 
 def _read(path: Path) -> dict[str, np.ndarray]:

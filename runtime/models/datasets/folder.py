@@ -22,6 +22,7 @@ from drlctl.runtime.artifacts.examples import Examples
 from drlctl.runtime.errors import InvalidDataset
 from drlctl.runtime.media.images import Mode, are_grey, find_images, read_images
 from drlctl.runtime.models.datasets.dataset import Dataset
+from drlctl.runtime.storage.class_names import compose_accents
 from drlctl.runtime.storage.files import list_visible
 
 PART_NAMES = {
@@ -100,8 +101,12 @@ def list_files(path: Path, find: Finder = find_images) -> dict[str, dict[Path, s
     parts: dict[str, dict[Path, str]] = {}
     for folder, part in _find_parts(path).items():
         files = parts.setdefault(part, {})
-        for inner in sorted(_walk_folders(folder), key=Path.as_posix):
-            files |= dict.fromkeys(find(inner), inner.relative_to(folder).as_posix())
+        names = {
+            inner: compose_accents(inner.relative_to(folder).as_posix())
+            for inner in _walk_folders(folder)
+        }
+        for inner in sorted(names, key=names.__getitem__):
+            files |= dict.fromkeys(find(inner), names[inner])
     return parts
 
 
@@ -163,9 +168,7 @@ def _match_parts(path: Path) -> dict[Path, str]:
 
 def _walk_folders(folder: Path) -> list[Path]:
     """All visible folders below this one, also behind symbolic links."""
-    return [
-        inner for child in list_visible(folder, "*/") for inner in (child, *_walk_folders(child))
-    ]
+    return list_visible(folder, "**/*/")
 
 
 def _list_class_names(files: dict[Path, str]) -> tuple[str, ...]:

@@ -30,6 +30,7 @@ from drlctl.runtime.media.images import (
     Mode,
     find_all_images,
     find_images,
+    read_image,
     read_images,
 )
 from drlctl.runtime.media.metadata import strip_metadata
@@ -44,6 +45,8 @@ from drlctl.runtime.models.datasets.built_in import BUILT_IN
 from drlctl.runtime.models.datasets.dataset import PARTS
 from drlctl.runtime.models.datasets.sounds import find_sounds, fit_samples, read_samples
 from drlctl.runtime.models.spec.fingerprints import hash_data
+from drlctl.runtime.storage.class_names import find_class, number_classes
+from drlctl.runtime.storage.text import report_skipped
 from drlctl.runtime.transport.codecs.payload import pack
 from drlctl.runtime.transport.codecs.raw import count_raw_bytes
 
@@ -71,6 +74,10 @@ MAX_STORED_BYTES = 100 << 20
 At least MIN_STORED files are kept.
 """
 MIN_STORED = 20
+MAX_NAMED = 10
+"""The number of a part's damaged files that are named."""
+_THUMBNAIL = Frame(8, 8, ImageSpec(fit="stretch"))
+"""A small frame, with which a JPEG file is checked at an eighth of its resolution."""
 NO_LABEL = -1
 NUM_RANDOM_EXAMPLES = 64
 MIN_RANDOM_EXAMPLES = 4
@@ -165,11 +172,36 @@ def _sample_files(
     chosen = _choose(parts, limits, np.random.default_rng(spec.fit.seed))
     examples = {}
     for part, files in chosen.items():
-        if part == "train":
-            examples[part] = _read(files, spec, as_files=not spec.is_trained_here)
-        else:
-            examples[part] = _read(files[:MAX_HELD], spec, as_files=True)
+        is_train = part == "train"
+        readable = _skip_damaged(files if is_train else files[:MAX_HELD], spec)
+        examples[part] = _read(readable, spec, as_files=not (is_train and spec.is_trained_here))
     return spec.classes or classes, examples
+
+
+def _skip_damaged(labelled_files: Images, spec: ModelSpec) -> Images:
+    """The images or sounds that can be read. The others are reported by name.
+
+    Raises InvalidDataset if there are none.
+    """
+    readable, errors = [], []
+    for file, label in labelled_files:
+        try:
+            if spec.sampling_rate_hz:
+                read_samples(file, spec.sampling_rate_hz)
+            else:
+                read_image(file, "RGB", _THUMBNAIL)
+        except InvalidDataset as exc:
+            errors.append(exc)
+        else:
+            readable.append((file, label))
+
+    if not readable:
+        raise errors[0]
+    for error in errors[:MAX_NAMED]:
+        report_skipped(f"a file: {error}")
+    if len(errors) > MAX_NAMED:
+        report_skipped(f"{len(errors) - MAX_NAMED} more unreadable files in {spec.dataset}")
+    return readable
 
 
 def _make_examples(spec: ModelSpec) -> dict[str, Examples]:
@@ -214,13 +246,15 @@ def _sample_arrays(
     found = read_arrays(path, [own.name for own in spec.own_inputs])
     if spec.labels == "data" and found.labels is None:
         raise InvalidDataset(
-            f"{path} has no array {LABELS!r}; add it, or use the examples without labels"
+            f"{path} has no array or column {LABELS!r}; add it, or use the examples without labels"
             " (--samples)"
         )
 
     first, *further = split_by_example(found, spec.own_inputs, path)
     if found.labels is None or spec.labels == "network":
         labels = np.full(len(first), NO_LABEL, dtype=np.int64)
+    elif found.features and found.classes and spec.classes:
+        labels = np.array(map_folders_to_outputs(found.classes, spec.classes))[found.labels]
     else:
         labels = found.labels
 
@@ -277,13 +311,16 @@ def _shuffle(examples: list[T], rng: np.random.Generator) -> list[T]:
 
 
 def map_folders_to_outputs(folders: Sequence[str], outputs: Sequence[str]) -> list[int]:
-    """The index of the network's output for each class folder.
+    """The index of the network's output for each class folder, or name in a table.
 
-    It is the output with the same name, or else the folder's name as a number.
+    It is the output with the name of the folder or of one above it, or else the folder's name as a
+    number.
 
     Raises InvalidDataset for a folder that matches no output, or several.
     """
-    unknown = sorted(set(folders) - set(outputs))
+    numbers = number_classes(outputs)
+    matches = {name: find_class(name, numbers) for name in folders}
+    unknown = sorted(name for name in folders if not matches[name])
     if unknown and all(name.isdecimal() and int(name) < len(outputs) for name in folders):
         return [int(name) for name in folders]
     if unknown:
@@ -292,13 +329,13 @@ def map_folders_to_outputs(folders: Sequence[str], outputs: Sequence[str]) -> li
             f" classes, which begin with {', '.join(outputs[:3])}; rename them, or name the outputs"
             " with --classes"
         )
-    if twice := [name for name in folders if outputs.count(name) > 1]:
+    if twice := [name for name in folders if len(matches[name]) > 1]:
         raise InvalidDataset(
             f"several outputs of the network are called {twice[0]!r}, so the images in that folder"
             " could belong to either; give these outputs different names with --classes, and the"
             " folder one of them"
         )
-    return [outputs.index(name) for name in folders]
+    return [matches[name][0] for name in folders]
 
 
 def _read(labelled_files: Images, spec: ModelSpec, *, as_files: bool) -> Examples:

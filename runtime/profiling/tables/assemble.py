@@ -18,6 +18,7 @@ predictions to single inputs that a profile needs.
 
 from __future__ import annotations
 
+import math
 from collections import defaultdict
 from collections.abc import Iterable, Sequence
 from itertools import pairwise
@@ -44,6 +45,8 @@ from drlctl.runtime.profiling.tables.published import read_table
 
 MOST_EXITS = 10
 """Limit on the number of exits, because a profile stores an exit as one digit."""
+MOST_PATHS = 300_000
+"""Limit on the ways to run a request. Choosing an action set among so many takes up to 4 GB."""
 _LINK = LinkProfile(rate_bytes_per_s=1.25e6, delay_s=0.01)
 """A placeholder link.
 
@@ -104,8 +107,27 @@ def build_table_profile(tables: Sequence[TableConfig]) -> Profile:
         table_cuts=tuple(range(num_blocks + 1)),
     )
     if config.cuts:
-        return merge_blocks(profile, (*config.cuts, *exit_ends))
+        profile = merge_blocks(profile, (*config.cuts, *exit_ends))
+    if (num_paths := _count_paths(profile)) > MOST_PATHS:
+        raise InvalidTable(
+            f"{config.file} allows {num_paths} ways to run a request, and a profile at most"
+            f" {MOST_PATHS}; choose fewer partition points with `cuts` in the table's description"
+        )
     return profile
+
+
+def _count_paths(profile: Profile) -> int:
+    """Count the combinations of variant, exit, partition points, and exit at which a request ends.
+
+    Ranges of blocks that were measured in one go add only a few, which are left out.
+    """
+    total = 0
+    for info in profile.variants.values():
+        num_cuts = max(0, sum(map(bool, info.stage_s.values())) - 1)
+        for exit, end in enumerate(profile.exit_ends):
+            early_paths = exit + 1 if exit and info.exit_taken else 0
+            total += math.comb(end + num_cuts, num_cuts) * (1 + early_paths)
+    return total
 
 
 def merge_blocks(profile: Profile, cuts: Iterable[int]) -> Profile:

@@ -18,27 +18,32 @@ from __future__ import annotations
 
 import math
 import re
+import unicodedata
 
 from drlctl.runtime.errors import InvalidTable
 from drlctl.runtime.messages import TIERS, Tier
-from drlctl.runtime.profiling.tables.cells import CsvRow, to_number
+from drlctl.runtime.profiling.tables.cells import fill, list_columns
 from drlctl.runtime.profiling.tables.config import TableConfig
 from drlctl.runtime.profiling.tables.measured import DEFAULT_VARIANT, BlockMeasurement, ExitShares
+from drlctl.runtime.storage.tables import MAYBE_THOUSANDS, Row
 
 REQUIRED = ("tier", "block", "seconds", "bytes")
 SHARES = ("accuracy", "leaves", "leaving_accuracy")
 COLUMNS = (*REQUIRED, "variant", "joules", *SHARES, "model")
-_BLOCK = re.compile(r"(\d+)(?:-(\d+))?")
+MAX_BLOCKS = 1000
+"""The highest number of a block."""
+_BLOCK = re.compile(r"(\d{1,18})(?:-(\d{1,18}))?")
 
 
-def read_own_form(rows: list[CsvRow], config: TableConfig) -> list[BlockMeasurement]:
+def read_own_form(rows: list[Row], config: TableConfig) -> list[BlockMeasurement]:
     """The measurements of a table.
 
     Raises InvalidTable with the line and the column of a wrong cell.
     """
     # Documented column -> the template that a row fills, such as `{seconds}`. The configuration's
     # templates take precedence.
-    templates = {name: f"{{{name}}}" for name in COLUMNS if name in rows[0].cells} | config.columns
+    table = rows[0].table
+    templates = {name: f"{{{name}}}" for name in COLUMNS if table.has(name)} | config.columns
     if unknown := sorted({*templates, *config.scale} - set(COLUMNS)):
         raise InvalidTable(
             f"{config.file}: columns and scale can have {', '.join(COLUMNS)}, got {unknown[0]!r}"
@@ -48,8 +53,10 @@ def read_own_form(rows: list[CsvRow], config: TableConfig) -> list[BlockMeasurem
             f"{config.file} is in no known form: the documented one needs the columns"
             f" {', '.join(REQUIRED)}, and {', '.join(missing)}"
             f" {'is' if len(missing) == 1 else 'are'} missing; the file has"
-            f" {', '.join(rows[0].cells)}"
+            f" {', '.join(table.columns)}"
         )
+    if not config.columns:
+        table.report_unused([*COLUMNS, "machine", *config.where])
 
     chosen = select_model_rows(rows, templates.get("model", ""), config)
     used = [
@@ -58,6 +65,7 @@ def read_own_form(rows: list[CsvRow], config: TableConfig) -> list[BlockMeasurem
         if (found := _read_measurement(row, templates, config)) is not None
     ]
     _check_machines(used)
+    _check_variants(used)
     measured = [found for _, found in used]
     return [*measured, *([make_input_row(config.input_bytes)] if config.input_bytes else [])]
 
@@ -67,14 +75,14 @@ def make_input_row(num_bytes: float) -> BlockMeasurement:
     return BlockMeasurement(tier=None, start=0, stop=0, num_bytes=num_bytes)
 
 
-def select_model_rows(rows: list[CsvRow], column: str, config: TableConfig) -> list[CsvRow]:
+def select_model_rows(rows: list[Row], column: str, config: TableConfig) -> list[Row]:
     """The rows of one model; `column` is a text like `{model}`.
 
     Raises InvalidTable unless it is clear which model is meant.
     """
     if not column:
         return rows
-    names = dict.fromkeys(row.fill(column) for row in rows)
+    names = dict.fromkeys(fill(column, row) for row in rows)
     if len(names) == 1 and not config.model:
         return rows
     if config.model not in names:
@@ -83,7 +91,7 @@ def select_model_rows(rows: list[CsvRow], column: str, config: TableConfig) -> l
             f"{config.file} has {problem}; name one as an argument, or as `model` in a replay:"
             f" {', '.join(names)}"
         )
-    return [row for row in rows if row.fill(column) == config.model]
+    return [row for row in rows if fill(column, row) == config.model]
 
 
 def find_tier(name: str, config: TableConfig, place: str) -> Tier | None:
@@ -93,7 +101,7 @@ def find_tier(name: str, config: TableConfig, place: str) -> Tier | None:
     """
     for tier in TIERS:
         # Without `config.tiers`, the table itself names the tiers.
-        if name == config.tiers.get(tier, "" if config.tiers else tier):
+        if (name == config.tiers.get(tier)) if config.tiers else (name.casefold() == tier):
             return tier
     if config.tiers:
         return None
@@ -103,14 +111,34 @@ def find_tier(name: str, config: TableConfig, place: str) -> Tier | None:
     )
 
 
-def _check_machines(used: list[tuple[CsvRow, BlockMeasurement]]) -> None:
+def check_block(block: float, row: Row, column: str) -> int:
+    """The number of a block, which is in a row's column. Raises InvalidTable above MAX_BLOCKS."""
+    if block > MAX_BLOCKS:
+        raise row.make_error(
+            column,
+            f"a table has at most {MAX_BLOCKS} blocks, got block {block:.0f}; correct it, or add up"
+            " neighbouring blocks",
+        )
+    return int(block)
+
+
+def _check_bytes(row: Row, template: str, config: TableConfig) -> None:
+    """Raise InvalidTable for a size like 602.112, whose mark more likely separates thousands."""
+    for column in list_columns([template]):
+        if "bytes" not in config.scale and MAYBE_THOUSANDS.fullmatch(text := row.text(column)):
+            raise row.make_error(
+                column, f"expected whole bytes, got {text!r}; write no thousands separators"
+            )
+
+
+def _check_machines(used: list[tuple[Row, BlockMeasurement]]) -> None:
     """Raise InvalidTable if a column `machine` names two machines for one tier and variant.
 
     Their times would be averaged.
     """
     first: dict[tuple[Tier | None, str], str] = {}
     for row, found in used:
-        machine = row.cells.get("machine", "")
+        machine = row.text("machine") if row.table.has("machine") else ""
         if (
             found.stop
             and (other := first.setdefault((found.tier, found.variant), machine)) != machine
@@ -122,15 +150,29 @@ def _check_machines(used: list[tuple[CsvRow, BlockMeasurement]]) -> None:
             )
 
 
+def _check_variants(used: list[tuple[Row, BlockMeasurement]]) -> None:
+    """Raise InvalidTable if the names of two variants differ only in their letter case."""
+    first: dict[str, str] = {}
+    for row, found in used:
+        if not found.stop:
+            continue
+        other = first.setdefault(found.variant.casefold(), found.variant)
+        if other != found.variant:
+            raise row.make_error(
+                "variant", f"got both {other!r} and {found.variant!r}; spell a variant in one way"
+            )
+
+
 def _read_measurement(
-    row: CsvRow, templates: dict[str, str], config: TableConfig
+    row: Row, templates: dict[str, str], config: TableConfig
 ) -> BlockMeasurement | None:
     """Read the measurement in a row, or return None if it is of a machine that is not used.
 
     `templates` has a template like `{latency_s}` for each column, which the row's cells fill.
     """
-    filled = {name: row.fill(text) for name, text in templates.items()}
+    filled = {name: fill(text, row) for name, text in templates.items()}
     start, stop, together = _read_block(filled["block"], config, row.place)
+    check_block(stop, row, "block")
 
     is_input = stop == 0
     if is_input and not filled["tier"]:
@@ -140,7 +182,8 @@ def _read_measurement(
     if tier is None and not is_input:
         return None
 
-    numbers = _read_numbers(filled, config, row.place)
+    _check_bytes(row, templates["bytes"], config)
+    numbers = _read_numbers(filled, config, row)
     if "seconds" not in numbers and not is_input:
         raise InvalidTable(
             f"{row.place}, column 'seconds': it is empty; only block 0, the input, has no time"
@@ -153,7 +196,7 @@ def _read_measurement(
         tier=tier,
         start=start,
         stop=stop,
-        variant=filled.get("variant") or DEFAULT_VARIANT,
+        variant=unicodedata.normalize("NFC", filled.get("variant", "")) or DEFAULT_VARIANT,
         together=together,
         seconds=numbers.get("seconds"),
         num_bytes=numbers.get("bytes"),
@@ -182,12 +225,12 @@ def _read_block(text: str, config: TableConfig, place: str) -> tuple[int, int, b
     return max(0, stop - 1), stop, False
 
 
-def _read_numbers(cells: dict[str, str], config: TableConfig, place: str) -> dict[str, float]:
+def _read_numbers(cells: dict[str, str], config: TableConfig, row: Row) -> dict[str, float]:
     """The scaled values of the numeric columns that are not empty."""
     numbers = {}
     for name, text in cells.items():
         if name in ("seconds", "bytes", "joules", *SHARES) and text:
             scale = config.scale.get(name, 1.0)
             most = 1 / scale if name in SHARES else math.inf
-            numbers[name] = scale * to_number(text, place, name, most=most)
+            numbers[name] = scale * row.parse_number(text, name, most=most)
     return numbers

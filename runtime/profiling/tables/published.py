@@ -24,15 +24,19 @@ from pathlib import Path
 from msgspec.structs import replace
 
 from drlctl.runtime.errors import InvalidTable
-from drlctl.runtime.profiling.tables.cells import CsvRow, read_rows, to_number
+from drlctl.runtime.profiling.tables.cells import fill, list_columns, read_rows
 from drlctl.runtime.profiling.tables.config import TableConfig
 from drlctl.runtime.profiling.tables.measured import BlockMeasurement, ExitShares
 from drlctl.runtime.profiling.tables.own_form import (
+    COLUMNS,
+    check_block,
     find_tier,
     make_input_row,
     read_own_form,
     select_model_rows,
 )
+from drlctl.runtime.storage.tables import Row
+from drlctl.runtime.storage.text import read_text
 
 
 def read_table(config: TableConfig) -> list[BlockMeasurement]:
@@ -40,9 +44,13 @@ def read_table(config: TableConfig) -> list[BlockMeasurement]:
 
     Raises InvalidTable with the wrong line and column.
     """
-    rows = read_rows(Path(config.file), config.where)
+    published = [column for _, columns in _FORMS for column in columns]
+    expected = [*COLUMNS, *(list_columns(config.columns.values()) or published)]
+    rows = read_rows(Path(config.file), config.where, expected)
     known = [
-        read for read, columns in _FORMS if columns <= rows[0].cells.keys() and not config.columns
+        read
+        for read, columns in _FORMS
+        if all(map(rows[0].table.has, columns)) and not config.columns
     ]
     measured = (known[0] if known else read_own_form)(rows, config)
     for tier, machine in config.tiers.items():
@@ -53,13 +61,17 @@ def read_table(config: TableConfig) -> list[BlockMeasurement]:
     return measured
 
 
+def _read_block(row: Row, column: str) -> int:
+    return check_block(row.number(column), row, column)
+
+
 # ---------------------------------------------------------------- Scission
 
 _SCISSION_SIDES = {"inception_v3": 299, "xception": 299}
 """Sides of the input images in pixels, of the models in Keras that do not take 224."""
 
 
-def _read_scission(rows: list[CsvRow], config: TableConfig) -> list[BlockMeasurement]:
+def _read_scission(rows: list[Row], config: TableConfig) -> list[BlockMeasurement]:
     columns = {
         "tier": "{tier}",
         "block": "{block_index}",
@@ -73,7 +85,7 @@ def _read_scission(rows: list[CsvRow], config: TableConfig) -> list[BlockMeasure
     # By default, the input is a square image with three channels of float32.
     input_bytes = (
         config.input_bytes
-        or 3 * 4 * _SCISSION_SIDES.get(config.model or rows[0].fill("{model}"), 224) ** 2
+        or 3 * 4 * _SCISSION_SIDES.get(config.model or fill("{model}", rows[0]), 224) ** 2
     )
     return read_own_form(
         rows, replace(config, columns=columns, first_block=0, input_bytes=input_bytes)
@@ -83,7 +95,7 @@ def _read_scission(rows: list[CsvRow], config: TableConfig) -> list[BlockMeasure
 # ---------------------------------------------------------------- DynaSplit
 
 
-def _read_dynasplit(rows: list[CsvRow], config: TableConfig) -> list[BlockMeasurement]:
+def _read_dynasplit(rows: list[Row], config: TableConfig) -> list[BlockMeasurement]:
     """Read a table of DynaSplit, in which each row is a whole request.
 
     An edge board (here the device) runs the first `layer` blocks, and a server (here the edge) runs
@@ -92,11 +104,11 @@ def _read_dynasplit(rows: list[CsvRow], config: TableConfig) -> list[BlockMeasur
     A variant is a setting of the hardware: MHz of the board, its accelerator, and whether the
     server uses its GPU.
     """
-    last = max(int(row.number("layer")) for row in rows)
+    last = max(_read_block(row, "layer") for row in rows)
     measured = []
     for row in rows:
-        cut = int(row.number("layer"))
-        variant = row.fill("{cpu-freq}-{edge-accelerator}-{server-accelerator}")
+        cut = _read_block(row, "layer")
+        variant = fill("{cpu-freq}-{edge-accelerator}-{server-accelerator}", row)
         # Each side has a pair: (seconds, joules).
         board = row.number("avg latency edge (ms)") / 1e3, row.number("avg energy edge (J)")
         server = row.number("avg latency cloud (ms)") / 1e3, row.number("avg energy cloud (J)")
@@ -104,7 +116,7 @@ def _read_dynasplit(rows: list[CsvRow], config: TableConfig) -> list[BlockMeasur
             server = (board[0] + server[0], board[1] + server[1])
 
         predictions = (
-            ExitShares(row.number("accuracy", most=1)) if "accuracy" in row.cells else None
+            ExitShares(row.number("accuracy", most=1)) if row.table.has("accuracy") else None
         )
         sent_bytes = row.number("tensor size (KB)") * 1024
 
@@ -141,17 +153,17 @@ _SPLITRL_INPUT_BYTES = 8 * 3 * 224 * 224 * 4
 """A batch of eight images. No row sends it."""
 
 
-def _read_splitrl(rows: list[CsvRow], config: TableConfig) -> list[BlockMeasurement]:
+def _read_splitrl(rows: list[Row], config: TableConfig) -> list[BlockMeasurement]:
     """Read a table of SplitRL, in which each row is a whole request.
 
     The first machine (here the device) runs the blocks up to the split point, and the edge runs the
     rest.
     """
     rows = select_model_rows(rows, "{Model name}", config)
-    last = 1 + max(int(row.number("Split point")) for row in rows)
+    last = 1 + max(_read_block(row, "Split point") for row in rows)
     measured = [make_input_row(_SPLITRL_INPUT_BYTES)]
     for row in rows:
-        cut = int(row.number("Split point"))
+        cut = _read_block(row, "Split point")
         first = BlockMeasurement(tier="device", start=0, stop=cut, together=True)
         sent_bytes = row.number("Network Transfer Time (s)") * _SPLITRL_BYTES_PER_S
         measured.append(
@@ -177,7 +189,7 @@ _PICKLE_BYTES = 871
 """Bytes that Python's pickle adds to a tensor."""
 
 
-def _read_portend(rows: list[CsvRow], config: TableConfig) -> list[BlockMeasurement]:
+def _read_portend(rows: list[Row], config: TableConfig) -> list[BlockMeasurement]:
     """`partition_latency.csv.gz` has the time of every range of blocks.
 
     Exits and shapes are in the files beside it.
@@ -186,23 +198,27 @@ def _read_portend(rows: list[CsvRow], config: TableConfig) -> list[BlockMeasurem
     """
     folder = Path(config.file).parent
     rows = select_model_rows(rows, "{model}", config)
-    config = replace(config, model=rows[0]["model"], tiers=config.tiers or _PORTEND_TIERS)
+    config = replace(config, model=rows[0].text("model"), tiers=config.tiers or _PORTEND_TIERS)
     sizes = _read_portend_bytes(folder / "intermediate_data.txt", config.model)
     exits = _read_portend_exits(folder / "exit_rates.csv.gz", config)
     from_first = {}  # (tier, block) -> median seconds from the first block up to this one
     for row in rows:
-        tier = find_tier(row["instance"], config, row.place)
-        if tier is not None and row["partition_start"] == "1" and row["cores"] in ("", "1core"):
+        tier = find_tier(row.text("instance"), config, row.place)
+        if (
+            tier is not None
+            and row.text("partition_start") == "1"
+            and row.text("cores") in ("", "1core")
+        ):
             times = [
                 row.number(column) / 1e3
                 for column in ("latency_1", "latency_2", "latency_3")
-                if row[column]
+                if row.text(column)
             ]
             if not times:
                 raise InvalidTable(
                     f"{row.place}: expected a time in latency_1, latency_2 or latency_3, got none"
                 )
-            from_first[tier, int(row.number("partition_end"))] = sorted(times)[len(times) // 2]
+            from_first[tier, _read_block(row, "partition_end")] = sorted(times)[len(times) // 2]
 
     measured = [make_input_row(sizes[0])]
     before_s = dict.fromkeys(config.tiers, 0.0)
@@ -229,13 +245,10 @@ def _read_portend_bytes(path: Path, model: str) -> list[int]:
 
     The file has `--- MODEL DATA`, and then `{0: torch.Size([1, 3, 32, 32]), ...}`.
     """
-    try:
-        text = path.read_text(encoding="utf-8")
-    except OSError as exc:
-        raise InvalidTable(
-            f"cannot read {path}, which has the shapes for the table beside it: {exc.strerror}"
-        ) from exc
+    if not path.exists():
+        raise InvalidTable(f"cannot read {path}, which has the shapes for the table beside it")
 
+    text = read_text(path, InvalidTable)
     found = re.search(rf"-+\s+{re.escape(model)}\s+\w+\s+(\{{0: .*\}})", text)
     if found is None:
         raise InvalidTable(
@@ -252,15 +265,12 @@ def _read_portend_exits(path: Path, config: TableConfig) -> dict[int, ExitShares
     The table has the confident predictions of each exit alone. So exits are assumed to be correct
     where the exits before them were.
     """
-    rows = read_rows(path, {"model": config.model, "split": "validation"})
+    rows = read_rows(path, {"model": config.model, "split": "validation"}, ["exit_partition"])
     # (block, threshold) -> (inputs that leave at its exit, those of them that are correct).
     counts = {}
     for row in rows:
-        block = int(
-            to_number(
-                row["exit_partition"].strip("[]").rpartition(",")[2], row.place, "exit_partition"
-            )
-        )
+        last_block = row.text("exit_partition").strip("[]").rpartition(",")[2]
+        block = int(row.parse_number(last_block, "exit_partition"))
         counts[block, row.number("threshold")] = row.number("n_exited"), row.number("n_correct")
 
     last = max(block for block, _ in counts)

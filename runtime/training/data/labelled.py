@@ -42,6 +42,7 @@ from drlctl.runtime.models.datasets.arrays import is_array_file, read_arrays
 from drlctl.runtime.models.datasets.built_in import BUILT_IN
 from drlctl.runtime.models.datasets.folder import Finder, describe_unused, list_files
 from drlctl.runtime.models.datasets.sounds import find_sounds, fit_samples, read_samples
+from drlctl.runtime.storage.class_names import find_class, number_classes
 from drlctl.runtime.training.data.allowed import AllowedDataset
 
 
@@ -96,16 +97,17 @@ def map_job_labels(names: Iterable[str], classes: Sequence[str], source: object)
     Raises InvalidDataset for other names.
     """
     names = list(names)
-    numbers = {name: number for number, name in enumerate(classes)}
+    numbers = number_classes(classes)
     if not any(name.isdecimal() for name in classes):
-        numbers |= {str(number): number for number in range(len(classes))}
-    if unknown := sorted(set(names) - set(numbers)):
+        numbers |= {str(number): [number] for number in range(len(classes))}
+    matches = {name: find_class(name, numbers) for name in set(names)}
+    if unknown := sorted(name for name in matches if not matches[name]):
         raise InvalidDataset(
             f"{source} has classes that the job lacks: {_format_some(unknown)}. The job has"
             f" {_format_some(classes)}; rename or remove them, or name the job's classes with"
             " --classes"
         )
-    return np.array([numbers[name] for name in names], np.int64)
+    return np.array([matches[name][-1] for name in names], np.int64)
 
 
 def _format_some(names: Sequence[str]) -> str:

@@ -176,7 +176,7 @@ def test_a_packed_trace_that_was_cut_off_is_refused(tmp_path: Path) -> None:
     path = tmp_path / "trace.jsonl.gz"
     for damaged in (packed[:-12], packed[:5], packed[:30] + b"\xff" + packed[31:]):
         path.write_bytes(damaged)
-        with pytest.raises(InvalidConfig, match="rate trace"):
+        with pytest.raises(InvalidConfig, match=r"cannot read .*trace.jsonl.gz"):
             link(TraceRate(path=str(path), tech="5G"))
 
 
