@@ -147,7 +147,8 @@ def _choose_time_column(table: Table, columns: list[str]) -> str:
 
     numbers = _read_numbers(table, first)
     counts_rows = bool(numbers) and all(b - a == 1 for a, b in pairwise(numbers))
-    if named and (table.has("time_s") or counts_rows or not numbers):
+    is_certain = table.has("time_s") or (named and _has_date_or_clock(table.rows[0].text(named)))
+    if named and (is_certain or counts_rows or not numbers):
         return named
 
     rivals = [named] if named else [name for name in others if counts_rows and _rises(table, name)]
@@ -162,6 +163,10 @@ def _choose_time_column(table: Table, columns: list[str]) -> str:
             " columns; add a header, such as time_s or time_s,size"
         )
     return first
+
+
+def _has_date_or_clock(cell: str) -> bool:
+    return bool(_DATE.match(cell) or _CLOCK.match(cell))
 
 
 def _read_numbers(table: Table, column: str) -> list[float]:

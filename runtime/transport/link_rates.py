@@ -7,6 +7,7 @@ trace is piecewise constant on a grid of `GRID_S`, and repeats after its end.
 from __future__ import annotations
 
 import math
+import unicodedata
 import zlib
 from collections.abc import Iterator
 from functools import lru_cache
@@ -266,11 +267,11 @@ def _read_table_traces(path: Path, tech: str, direction: str) -> Iterator[_Trace
 
     by_label: dict[_Label, list[Row]] = {}
     for row in table.rows:
-        label = _Label(*(row.text(name).casefold() if table.has(name) else None for name in labels))
+        label = _Label(*(_fold(row.text(name)) if table.has(name) else None for name in labels))
         by_label.setdefault(label, []).append(row)
 
     for label, rows in by_label.items():
-        if not label.matches(tech.casefold(), direction.casefold()):
+        if not label.matches(_fold(tech), _fold(direction)):
             continue
         times_s = [row.parse_seconds(row.text(time), time) for row in rows]
         mbps = [row.number(rate) for row in rows]
@@ -278,6 +279,11 @@ def _read_table_traces(path: Path, tech: str, direction: str) -> Iterator[_Trace
             yield _Trace(times_s, mbps)
         except ValueError as exc:
             raise InvalidConfig(f"the rate trace from {rows[0].place} on: {exc}") from exc
+
+
+def _fold(label: str) -> str:
+    """A label without the differences that typing makes, so that its rows stay one trace."""
+    return unicodedata.normalize("NFKC", label).casefold().rstrip(".")
 
 
 def _read_json_traces(path: Path, tech: str, direction: str) -> Iterator[_Trace]:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+import re
 from collections.abc import Collection
 from pathlib import Path
 from typing import NamedTuple
@@ -16,6 +17,7 @@ from drlctl.runtime.storage.tables import Row, Table, read_table
 
 LABEL_COLUMNS = ("label", "labels", "class", "target")
 MAX_LABEL = 2**31
+_NUMBER = re.compile(r"[-+]?[.,]?\d[\d.,]*([eE][-+]?\d+)?")
 
 
 class Features(NamedTuple):
@@ -56,7 +58,8 @@ def read_features(path: Path, names: Collection[str]) -> tuple[Features, str]:
     """The features in a CSV file, and the name of its column of labels, or "" without one.
 
     If the table has a column for each of several inputs `names`, these are the features. Otherwise
-    all columns but the labels and an unnamed index are one input, in the file's order.
+    the columns of numbers, but for the labels and an unnamed index, are one input, in the file's
+    order.
 
     Raises InvalidDataset.
     """
@@ -67,6 +70,9 @@ def read_features(path: Path, names: Collection[str]) -> tuple[Features, str]:
         columns = [column for column in table.columns if column != label]
         if not columns:
             raise InvalidDataset(f"{path} must have a named column for each feature, got none")
+        # Beside numbers, a column without any has names or remarks.
+        columns = [column for column in columns if _has_numbers(table, column)] or columns
+        table.report_unused([*columns, label])
         return Features(table, {"input": columns}), label
 
     for name in names:
@@ -83,7 +89,7 @@ def read_labels(table: Table, column: str) -> tuple[np.ndarray, tuple[str, ...]]
     cells = [compose_accents(row.text(column)) for row in table.rows]
     if "" in cells:
         raise table.rows[cells.index("")].make_error(column, "expected a label, got nothing")
-    if 2 * sum(map(_is_number, cells)) >= len(cells):
+    if 2 * sum(bool(_NUMBER.fullmatch(cell)) for cell in cells) >= len(cells):
         numbers = [_read_whole(row, column, 0, MAX_LABEL) for row in table.rows]
         return np.array(numbers, np.int64), ()
 
@@ -91,8 +97,8 @@ def read_labels(table: Table, column: str) -> tuple[np.ndarray, tuple[str, ...]]
     return labels.astype(np.int64), tuple(classes.tolist())
 
 
-def _is_number(cell: str) -> bool:
-    return cell.lstrip("+-").replace(",", "").replace(".", "").isdecimal()
+def _has_numbers(table: Table, column: str) -> bool:
+    return any(_NUMBER.fullmatch(row.text(column)) for row in table.rows)
 
 
 def _read_cell(row: Row, column: str, dtype: str) -> str | float:
