@@ -317,7 +317,7 @@ def roll_with_kills(
         arguments = (
             "rollback"
             if is_back
-            else f"release {new.folder} {'--canary' if number % 4 == 0 else '--no-canary'}"
+            else f"release {new.folder} --force {'--canary' if number % 4 == 0 else '--no-canary'}"
         )
         before = folder.read_last_order()
         ordering = threading.Thread(target=site.order, args=(arguments,))
@@ -348,7 +348,9 @@ def roll_onto_full_disk(site: Site, new: Version) -> None:
 
     filler = site.disk / "filler"
     filler.write_bytes(bytes(shutil.disk_usage(site.disk).free - 20_000))
-    ordering = threading.Thread(target=site.order, args=(f"release {new.folder} --no-canary",))
+    ordering = threading.Thread(
+        target=site.order, args=(f"release {new.folder} --force --no-canary",)
+    )
     ordering.start()
     status = site.until(
         lambda status: any("No space left" in problem for problem in status.problems)
@@ -381,13 +383,13 @@ def roll_with_damage(site: Site, present: Version, new: Version) -> None:
     print("the edge has started with a damaged file, and has fetched it again")
 
     def publish_damaged() -> None:
-        publish(site.site, [new.folder], mode="direct")
+        publish(site.site, [new.folder], mode="direct", force=True)
         damage(site.site / "files", new)
 
     site.kill("controller", publish_damaged)
     site.until(lambda _: "is refused" in ReleaseFolder(site.site).state().view.news)
     print(f"the controller says: {ReleaseFolder(site.site).state().view.news}")
-    site.order(f"release {new.folder} --no-canary")
+    site.order(f"release {new.folder} --force --no-canary")
 
 
 def main() -> None:
@@ -424,7 +426,7 @@ def main() -> None:
             ),
             "full disk": lambda: roll_onto_full_disk(site, for_disk),
             "damaged files": lambda: roll_with_damage(site, for_disk, for_damage),
-            f"{factor:.0f} times slower": lambda: site.order(f"release {slow.folder}"),
+            f"{factor:.0f} times slower": lambda: site.order(f"release {slow.folder} --force"),
         }
         load.phase = next(iter(phases))
         for each in (load, other):

@@ -140,7 +140,7 @@ def release_model(site: Site, model_dir: Path) -> None:
     quiet_s = np.median([ask_edge(site) for _ in range(20)])
     before = count_stored_bytes(site)
     kept = {path.name for path in (site.work / "device/files").iterdir()}
-    publish(site.folder, [model_dir], mode="direct")
+    publish(site.folder, [model_dir], mode="direct", force=True)
     time_until(lambda: count_stored_bytes(site) > before + 1e6)
     before, began_at_s = count_stored_bytes(site), time.monotonic()
     median_s, longest_s = np.quantile(

@@ -98,6 +98,10 @@ def command(
         bool, typer.Option("--describe", help="Only print the site's configuration, as TOML.")
     ] = False,
     canary: CanaryOption = True,
+    force: Annotated[
+        bool,
+        typer.Option("--force", help="Release a model even if it is worse than the served one."),
+    ] = False,
     wait: WaitOption = True,
     site: SiteOption = None,
     as_json: JsonOption = False,
@@ -107,6 +111,9 @@ def command(
     Run it on the controller's host. The nodes download the release while they serve. Once they have
     it, a canary gets 25% of the requests. If failures or cost rise, it is rolled back and the exit
     code is 1. Ctrl-C stops waiting, but not the rollout.
+
+    A new version of a model is first compared with the served one on their stored examples. It is
+    refused if its accuracy is clearly lower or, without labels, if the two disagree strongly.
 
     Limits, cost weights, node settings and new --samples take effect without a canary. The command
     prints what has changed, and whether the SLO can now be met.
@@ -155,6 +162,7 @@ def command(
         site_config=change.scenario,
         settings=change.settings,
         policy_specs=policy_specs,
+        force=force,
         tell=note,
     )
     note(f"release {release.number}: {release.label}")

@@ -5,9 +5,10 @@ The models, policies, configuration and moves that the owner does not change car
 `publish` takes these steps under the lock of the site's releases:
     1. find the release to build on, and apply the owner's changes to the configuration
     2. choose whether the release has a canary
-    3. copy the new models, and measure what their partition points reveal for a privacy limit
-    4. choose a policy for each model
-    5. sign and write the release, and write the order that the controller takes up
+    3. copy the new models, and stop if one is clearly worse than the version that it replaces
+    4. measure what their partition points reveal, for a privacy limit
+    5. choose a policy for each model
+    6. sign and write the release, and write the order that the controller takes up
 
 An order tells the controller which release to bring into use, and in which mode: after a `trial`,
 `direct`, or `back` as a rollback. A move sends the devices of one edge to another edge. The
@@ -106,6 +107,7 @@ def publish(
     settings: Sequence[str] = (),
     policy_specs: Mapping[str, str] | None = None,
     move: ReleasedMove | None = None,
+    force: bool = False,
     tell: Callable[[str], None] = log.info,
 ) -> tuple[Release, Order]:
     """Make a release, sign it with the site's key, and order its rollout.
@@ -116,10 +118,11 @@ def publish(
     `site_config` replaces the site's, and `settings` then change keys as in `apply_settings`. A
     model without one of `policies` keeps its policy, which follows the new version and
     configuration. `policy_specs` gives models a heuristic, class or agent by name; "" is the
-    pretrained policy. `tell` gets lines for the owner.
+    pretrained policy. With `force`, new versions are not compared with the served ones. `tell`
+    gets lines for the owner.
 
-    Raises InvalidConfig, UnknownModel, InvalidBundle if a policy does not fit, InvalidRelease and
-    NotStored. The site's folder is then as it was.
+    Raises InvalidConfig, UnknownModel, InvalidBundle if a policy does not fit, InvalidRelease, as
+    for a clearly worse version, and NotStored. The site's folder is then as it was.
     """
     key = read_site_key(site)
     folder = ReleaseFolder(site)
@@ -139,17 +142,10 @@ def publish(
         models = _merge_models(
             base.models, [folder.add_model(model_dir) for model_dir in model_dirs], removed
         )
-        signatures = {one.model: _describe_signature(folder, one) for one in base.models}
-        for model in models:
-            old = signatures.get(model.model)
-            if not old:
-                continue
-            new = _describe_signature(folder, model)
-            if new != old:
-                tell(
-                    f"warning: the signature of {model.model} changes from {old} to {new}; update"
-                    " the clients that use tensors"
-                )
+        for served, new in _list_replaced(base.models, models):
+            _warn_of_signature(folder, served, new, tell)
+            if not force:
+                _check_not_worse(folder, served, new, tell)
 
         if before and site_config is not None:
             _check_models(site_config, [one.model for one in models])
@@ -369,6 +365,46 @@ def _merge_models(
     if not models:
         raise InvalidRelease("a release needs a model, and this one would have none")
     return tuple(models.values())
+
+
+def _list_replaced(
+    before: Sequence[ReleasedModel], after: Sequence[ReleasedModel]
+) -> list[tuple[ReleasedModel, ReleasedModel]]:
+    """The old and the new version of each model whose version changes."""
+    return [
+        (old, new)
+        for old in before
+        for new in after
+        if old.model == new.model and old.version != new.version
+    ]
+
+
+def _check_not_worse(
+    folder: ReleaseFolder, served: ReleasedModel, new: ReleasedModel, tell: Callable[[str], None]
+) -> None:
+    """Raise InvalidRelease if the new version is clearly worse on the stored examples."""
+    from drlctl.operate.versions.verdict import compare_versions  # it imports scipy
+
+    tell(f"comparing the new version of {new.model} with the served one")
+    finding = compare_versions(folder.get_model_dir(served), folder.get_model_dir(new))
+    text = f"the new version of {new.model} {finding.text}"
+    if finding.is_worse:
+        raise InvalidRelease(
+            f"{text}; check its weights, classes and preprocessing, or release it anyway with"
+            " `drlctl release --force`"
+        )
+    tell(text)
+
+
+def _warn_of_signature(
+    folder: ReleaseFolder, served: ReleasedModel, new: ReleasedModel, tell: Callable[[str], None]
+) -> None:
+    before, after = (_describe_signature(folder, model) for model in (served, new))
+    if before and after != before:
+        tell(
+            f"warning: the signature of {new.model} changes from {before} to {after}; update the"
+            " clients that use tensors"
+        )
 
 
 def _describe_signature(folder: ReleaseFolder, model: ReleasedModel) -> str:

@@ -207,7 +207,8 @@ def test_the_canary_withdraws_a_model_that_fails_on_real_requests(
         joined(site, "device", controller.address) as device,
         Client(device.address, keys=site / "keys") as client,
     ):
-        _, order = publish(site, [broken], [ModelPolicy(pretrained_bundle(broken))], "trial")
+        policies = [ModelPolicy(pretrained_bundle(broken))]
+        _, order = publish(site, [broken], policies, "trial", force=True)
 
         def ask() -> RolloutEnd | None:
             with contextlib.suppress(DrlctlError):

@@ -384,7 +384,7 @@ def test_the_weights_of_a_trained_policy_stay_unless_the_owner_has_set_others(
     told: list[str] = []
     metered = policy.change_costs(objective=replace(policy.cost_model.objective, uplink_per_byte=1))
     publish(site, policies=[metered], mode="direct", tell=told.append)
-    publish(site, [versions[1]], mode="direct", tell=told.append)
+    publish(site, [versions[1]], mode="direct", force=True, tell=told.append)
     objective = read_policy(site).cost_model.objective
     assert (objective.miss, objective.uplink_per_byte) == (5, 1)
     for line, words in zip(
