@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, NoReturn
 import msgspec
 import numpy as np
 from msgspec.structs import replace
+from numpy.typing import ArrayLike
 
 from drlctl.client.request_inputs import RequestInput
 from drlctl.runtime.artifacts.manifest import Manifest
@@ -19,6 +20,7 @@ from drlctl.runtime.errors import DrlctlError, InvalidInput, MalformedMessage, P
 from drlctl.runtime.inference.boxes import find_objects
 from drlctl.runtime.inference.own_inputs import is_channels_last
 from drlctl.runtime.inference.predictions import read_class_probabilities
+from drlctl.runtime.media.images import Frame
 from drlctl.runtime.messages import ANSWERED, Decision, Outcome, Status
 from drlctl.runtime.messages.common import OmittedOutputs, WantsObjects
 
@@ -48,6 +50,24 @@ class FoundObject(msgspec.Struct, frozen=True):
     """
 
 
+class ImagePlacement(msgspec.Struct, frozen=True):
+    """Where the upright image lies in the model's input, after its letterbox, crop or stretch.
+
+    The image's point x, y is at `x * scale_x + offset_x`, `y * scale_y + offset_y`, in pixels.
+    """
+
+    scale_x: float
+    scale_y: float
+    offset_x: int
+    """The padding on the left. It is negative for a crop."""
+    offset_y: int
+
+    def to_image(self, points: ArrayLike) -> np.ndarray:
+        """Convert points [..., 2] from x, y in the model's input to pixels of the image."""
+        moved = np.asarray(points, np.float64) - (self.offset_x, self.offset_y)
+        return moved / (self.scale_x, self.scale_y)
+
+
 class InferenceResponse(msgspec.Struct, frozen=True, kw_only=True, eq=False):
     """The response to one request. It compares by identity, so compare its fields instead.
 
@@ -72,6 +92,12 @@ class InferenceResponse(msgspec.Struct, frozen=True, kw_only=True, eq=False):
     """The model's outputs by name.
 
     For an image sent to a detector, they are included only with the option `tensors`.
+    """
+    placement: ImagePlacement | None = None
+    """The scale and offset of the image in the model's input; None if no image was sent.
+
+    Coordinates in `tensors`, such as keypoints, refer to that input. `placement.to_image(points)`
+    converts them.
     """
     notes: tuple[str, ...]
     """The parts of the input that the model did not get, such as the sides of a cropped image."""
@@ -235,6 +261,7 @@ def read_response(
             classes=_list_most_likely(outputs, manifest) if has_outputs else (),
             objects=_read_objects(outputs, manifest, sent, has_objects) if has_boxes else (),
             tensors={} if has_objects else _name_outputs(outputs, manifest, omitted),
+            placement=sent.image_size and _place_image(manifest.frame, *sent.image_size),
             notes=sent.notes,
             model=manifest.model,
             exact=is_answered and not outcome.losses,
@@ -252,6 +279,12 @@ def read_response(
     if not is_answered:
         raise _ERRORS[outcome.status](response)
     return response
+
+
+@lru_cache(maxsize=64)
+def _place_image(frame: Frame, width: int, height: int) -> ImagePlacement:
+    placed = frame.place(width, height)
+    return ImagePlacement(placed.width / width, placed.height / height, placed.left, placed.top)
 
 
 def _describe_techniques(outcome: Outcome) -> str:

@@ -9,14 +9,17 @@ from drlctl.runtime.artifacts.reading import BOXES, CLASS, LABELS
 
 
 def report_findings(response: InferenceResponse, manifest: Manifest) -> dict[str, object]:
-    """What the model has found: classes or objects, or else its outputs.
+    """What the model has found: classes or objects, or else its outputs and the image's placement.
 
     The `notes` name the parts of the input that the model did not get.
     """
     if manifest.prediction_type in (CLASS, LABELS, BOXES):
-        outputs = {}
+        outputs: dict[str, object] = {}
     else:
-        outputs = {"outputs": encode_outputs(response.tensors, None, manifest).described}
+        outputs = {
+            "outputs": encode_outputs(response.tensors, None, manifest).described,
+            "placement": response.placement,
+        }
 
     return {
         "prediction": response.prediction,

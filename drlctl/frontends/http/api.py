@@ -516,12 +516,14 @@ def _build_response(
     warning = (
         {"warning": response.outcome.message} if response.outcome.status not in ANSWERED else {}
     )
+    # The protocol's parameters cannot be nested.
+    placement = msgspec.structs.asdict(response.placement) if response.placement else {}
     same_id = {"id": asked.id} if asked.id is not None else {}
     described = {
         **named,
         **same_id,
         "outputs": outputs.described,
-        "parameters": report_computation(response) | warning,
+        "parameters": report_computation(response) | placement | warning,
     }
     if not outputs.binary:
         return _respond_json(described)
