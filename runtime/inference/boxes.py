@@ -76,11 +76,6 @@ class Layout(NamedTuple):
     """
     has_duplicates: bool
     """Whether it needs non-maximum suppression."""
-    classes: tuple[int, int] | None = None
-    """(class axis of the first tensor, number of values on it that are no classes).
-
-    None: the detector returns class numbers.
-    """
     num_unnamed: int = 1
     """The number of tensors, if `outputs` is empty."""
 
@@ -93,27 +88,38 @@ def find_objects(
     `outputs`: all outputs of the model. Raises InvalidTensor if they do not have the layout of
     `reading`.
     """
+    found, _ = read_candidates(outputs, reading, size, reading.min_confidence)
+    found = found[np.argsort(-found[:, 5], kind="stable")].astype(np.float64)
+    if reading.max_overlap < 1 and not with_duplicates:
+        found = drop_duplicates(found, reading.max_overlap)
+    return found.astype(np.float32)
+
+
+def read_candidates(
+    outputs: Sequence[np.ndarray], reading: Reading, size: Size, min_confidence: float
+) -> tuple[np.ndarray, int | None]:
+    """The candidates above a confidence, [N, 6], and the number of classes.
+
+    That number is None if the detector returns class numbers. Raises like `find_objects`.
+    """
     if reading.boxes not in LAYOUTS:
         raise InvalidTensor(
             describe_unknown_name("layout of boxes", reading.boxes, sorted(LAYOUTS))
         )
 
     layout = LAYOUTS[reading.boxes]
+    num_classes = None
     try:
         found = layout.read(size, *(outputs[index] for index in reading.outputs))
         if isinstance(found, _Candidates):
-            found = found.choose_classes(reading.min_confidence)
+            num_classes = found.probabilities.shape[1]
+            found = found.choose_classes(min_confidence)
     except (ValueError, IndexError, TypeError) as exc:
         shapes = ", ".join(str(list(tensor.shape)) for tensor in outputs)
         raise InvalidTensor(
             f"a detector with the layout {reading.boxes} returns {layout.shapes}; got {shapes}"
         ) from exc
-
-    found = found[found[:, 5] > reading.min_confidence].astype(np.float64)
-    found = found[np.argsort(-found[:, 5], kind="stable")]
-    if reading.max_overlap < 1 and not with_duplicates:
-        found = drop_duplicates(found, reading.max_overlap)
-    return found.astype(np.float32)
+    return found[found[:, 5] > min_confidence], num_classes
 
 
 def are_objects(tensors: Sequence[np.ndarray]) -> bool:
@@ -239,6 +245,19 @@ def _read_rt_detr(size: Size, logits: np.ndarray, boxes: np.ndarray) -> _Candida
     return _Candidates(_to_pixels(_to_corners(_as_table(boxes)), size), sigmoid(_as_table(logits)))
 
 
+def _read_ultralytics_rt_detr(size: Size, output: np.ndarray) -> np.ndarray | _Candidates:
+    """A box has each class's probability in 8.3, and one probability with its class in 8.4.190.
+
+    With two classes both have six columns, but only class numbers are all whole.
+    Source: `RTDETRPredictor.postprocess` in these versions of ultralytics.
+    """
+    rows = _as_table(output)
+    corners = _to_pixels(_to_corners(rows[:, :4]), size)
+    if rows.shape[1] == 6 and not np.any(rows[:, 5] % 1):
+        return np.column_stack([corners, rows[:, 5], _check_range(rows[:, 4])])
+    return _Candidates(corners, _check_range(rows[:, 4:]))
+
+
 def _read_ssd(size: Size, scores: np.ndarray, boxes: np.ndarray) -> _Candidates:
     probabilities = _check_range(_as_table(scores)).copy()
     probabilities[:, 0] = 0  # the background
@@ -312,14 +331,12 @@ LAYOUTS = {
         (),
         _read_yolov8,
         has_duplicates=True,
-        classes=(-2, 4),
     ),
     "yolov8-rows": Layout(
-        "[1, N, 4 + K] with the same values",
+        "[1, N, 4 + K]: centre and size in pixels, then probabilities",
         (),
         _read_yolov8_rows,
         has_duplicates=True,
-        classes=(-1, 4),
     ),
     "yolov5": Layout(
         "[1, N, 5 + K]: centre and size in pixels, the probability of any object, then"
@@ -327,14 +344,12 @@ LAYOUTS = {
         (),
         _read_yolov5,
         has_duplicates=True,
-        classes=(-1, 5),
     ),
     "yolox": Layout(
         "[1, N, 5 + K] as yolov5, but relative to the cells of a grid",
         (),
         _read_yolox,
         has_duplicates=True,
-        classes=(-1, 5),
     ),
     "yolov7": Layout(
         "three grids [1, 3 (5 + K), H, W] after a sigmoid, the finest first",
@@ -357,21 +372,25 @@ LAYOUTS = {
         _DETR_OUTPUTS,
         _read_detr,
         has_duplicates=False,
-        classes=(-1, 1),
     ),
     "rt-detr": Layout(
         "logits [1, N, K] and pred_boxes [1, N, 4]",
         _DETR_OUTPUTS,
         _read_rt_detr,
         has_duplicates=False,
-        classes=(-1, 0),
+    ),
+    "ultralytics-rt-detr": Layout(
+        "[1, N, 4 + K] or [1, N, 6]: centre and size in 0..1, then probabilities, or one with its"
+        " class",
+        (),
+        _read_ultralytics_rt_detr,
+        has_duplicates=False,
     ),
     "ssd": Layout(
         "scores [1, N, 1 + K], the first for the background, and boxes [1, N, 4]",
         (("scores",), ("boxes",)),
         _read_ssd,
         has_duplicates=True,
-        classes=(-1, 0),
     ),
     "tensorflow": Layout(
         "detection_boxes [1, N, 4], detection_classes [1, N] and detection_scores [1, N]",
@@ -388,6 +407,6 @@ LAYOUTS = {
 }
 """Layouts by name.
 
-Four give boxes as shares of the input's size: detr and rt-detr as centre and size, ssd and
-tensorflow as corners.
+Five give boxes as shares of the input's size: those of DETRs as centre and size, ssd and tensorflow
+as corners.
 """

@@ -33,8 +33,9 @@ from drlctl.runtime.artifacts.reading import (
     Reading,
 )
 from drlctl.runtime.errors import InvalidConfig, InvalidInput, InvalidModel, describe_unknown_name
-from drlctl.runtime.inference.boxes import LAYOUTS, Size, find_objects, list_yolo_cells
+from drlctl.runtime.inference.boxes import LAYOUTS, Size, list_yolo_cells, read_candidates
 from drlctl.runtime.inference.quality import KINDS
+from drlctl.runtime.models.added.box_values import check_values
 from drlctl.runtime.models.spec.settings import ASSUMED, OPTION, Settings, Source, merge
 
 GRAPH = "the graph"
@@ -268,6 +269,7 @@ def _interpret_boxes(sources: list[Source], seen: TrialRun) -> tuple[list[Source
             "boxes need a network for images; give images as data, or --prediction-type tensors"
         )
 
+    sources = _choose_export(sources, seen)
     known, _ = merge(sources)
     name = known.boxes or _find_layout_by_name(seen) or _find_layout_by_shape(seen, seen.size)
     if name not in LAYOUTS:
@@ -290,17 +292,33 @@ def _interpret_boxes(sources: list[Source], seen: TrialRun) -> tuple[list[Source
     names = known.output.split(",") if known.output else _list_layout_outputs(name, seen)
     reading = _make_reading(merge(sources)[0], [_find_index(each, seen) for each in names])
 
-    # Only as a check: it raises if the layout does not fit.
-    find_objects(list(seen.outputs.values()), reading, seen.size)
-    if known.classes and layout.classes:
-        axis, num_not_classes = layout.classes
-        count = seen.outputs[names[0]].shape[axis] - num_not_classes
-        if count != len(known.classes):
-            raise InvalidModel(
-                f"the detector has {count} classes in {layout.shapes}; got names of"
-                f" {len(known.classes)}"
-            )
+    outputs = list(seen.outputs.values())
+    check_values(outputs, reading, seen.size)
+    _, count = read_candidates(outputs, reading, seen.size, reading.min_confidence)
+    if known.classes and count not in (None, len(known.classes)):
+        raise InvalidModel(
+            f"the detector has {count} classes in {layout.shapes}; got names of"
+            f" {len(known.classes)}"
+        )
     return sources, reading
+
+
+def _choose_export(sources: list[Source], seen: TrialRun) -> list[Source]:
+    """The sources, with the layout of this export if a family of detectors has several.
+
+    Ultralytics' RT-DETR has one output. Its earlier end-to-end exports of YOLO have no mark in the
+    metadata, so its `non_max_suppression` knows them by their six columns.
+    """
+    known, origins = merge(sources)
+    if len(seen.outputs) > 1:
+        return sources
+    if known.boxes == "rt-detr":
+        return [Source(origins["boxes"], Settings(boxes="ultralytics-rt-detr")), *sources]
+
+    (output,) = seen.outputs.values()
+    if known.boxes == "yolov8" and origins["boxes"] != OPTION and output.shape[-1:] == (6,):
+        return [sources[0], Source(GRAPH, Settings(boxes="rows", max_overlap=1.0)), *sources[1:]]
+    return sources
 
 
 def _list_layout_outputs(name: str, seen: TrialRun) -> list[str]:

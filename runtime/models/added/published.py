@@ -690,10 +690,12 @@ def _read_ultralytics(metadata: Mapping[str, str]) -> list[Source]:
         )
         return [Source(METADATA, fit), Source(METADATA, settings)]
     settings = replace(settings, interpolation="opencv", prediction_type="tensors")
-    if re.search(
-        "rt-?detr", metadata.get("head", "") + metadata.get("description", ""), re.IGNORECASE
-    ):
-        return [Source(METADATA, replace(settings, fit="stretch"))]
+    # The description ends with the path of the data, which may have any name.
+    family = metadata.get("head") or metadata.get("description", "").partition(" trained on ")[0]
+    if re.search("rt-?detr", family, re.IGNORECASE):
+        settings = replace(settings, prediction_type="boxes", classes=classes, min_confidence=0.25)
+        settings = replace(settings, fit="stretch", boxes="ultralytics-rt-detr", max_overlap=1.0)
+        return [Source(METADATA, settings)]
     settings = replace(settings, fit="letterbox", padding=114)
     if metadata["task"] == "detect":
         has_no_duplicates = read_entry("end2end", bool, "False") or read_entry(

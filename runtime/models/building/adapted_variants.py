@@ -37,7 +37,7 @@ COORDINATE_AXES = {"yolov8": -2, "yolov8-rows": -1, "yolov5": -1, "rows": -1}
 
 Zeros along the other axis are no objects.
 """
-RELATIVE_LAYOUTS = ("detr", "rt-detr", "ssd", "tensorflow")
+RELATIVE_LAYOUTS = ("detr", "rt-detr", "ultralytics-rt-detr", "ssd", "tensorflow")
 """Layouts whose coordinates do not depend on the resolution."""
 
 

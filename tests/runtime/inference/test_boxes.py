@@ -57,6 +57,7 @@ ANSWERS = {
     "rows": [np.vstack([OBJECTS[:, [0, 1, 2, 3, 5, 4]], np.zeros((8, 6))])],
     "detr": [np.log(np.hstack([SHARES, REST])), CENTRED / SIDES],
     "rt-detr": [np.log(SHARES / (1 - SHARES)), CENTRED / SIDES],
+    "ultralytics-rt-detr": [np.hstack([CENTRED / SIDES, SHARES])],
     "ssd": [np.hstack([SHARES[:, :1] + REST, SHARES[:, 1:]]), CORNERS / SIDES],
     "tensorflow": [(CORNERS / SIDES)[:, [1, 0, 3, 2]], np.array([2, 1, 0]), SHARES.max(axis=1)],
     "torchvision": [CORNERS, np.array([2, 1, 0]), SHARES.max(axis=1)],

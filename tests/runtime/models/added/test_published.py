@@ -246,8 +246,9 @@ def test_timm_need_not_be_installed(tmp_path: Path, monkeypatch: pytest.MonkeyPa
         ({"args": "{'nms': False}", "end2end": "False"}, "boxes", "yolov8", "letterbox"),
         ({"args": "{'nms': True}"}, "boxes", "rows", "letterbox"),
         ({"end2end": "True"}, "boxes", "rows", "letterbox"),
+        ({"description": "YOLOv8n model trained on rtdetr.yaml"}, "boxes", "yolov8", "letterbox"),
         ({"task": "pose"}, "tensors", None, "letterbox"),
-        ({"head": "RTDETRDecoder"}, "tensors", None, "stretch"),
+        ({"head": "RTDETRDecoder"}, "boxes", "ultralytics-rt-detr", "stretch"),
         ({"task": "classify", "imgsz": "[64, 64]"}, "class", None, "crop"),
     ],
 )

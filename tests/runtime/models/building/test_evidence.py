@@ -55,7 +55,9 @@ def add_classifier(folder: Path, images: Sequence[np.ndarray]) -> Engine:
     return add_with_images(file, images, classes=("red", "blue", "dark"))
 
 
-def add_detector(folder: Path, images: Sequence[np.ndarray], **options: Any) -> Engine:
+def add_detector(
+    folder: Path, images: Sequence[np.ndarray], centre: float = 8, **options: Any
+) -> Engine:
     """It has YOLOv8's output, with a box for each quarter.
 
     One convolution computes both positions and confidences of red lamps.
@@ -65,7 +67,7 @@ def add_detector(folder: Path, images: Sequence[np.ndarray], **options: Any) -> 
     body = f"{TRUNK}  cells = Conv<strides = [8, 8]>(maps, head, bias)  y = Reshape(cells, flat)"
     weights = {
         "head": head,
-        "bias": np.float32([600, 600, 300, 300, 0]),
+        "bias": np.float32([centre, centre, centre / 2, centre / 2, 0]),
         "flat": np.int64([1, 5, 4]),
     }
     file = write(
@@ -263,7 +265,7 @@ def test_a_detector_may_neither_lose_objects_nor_invent_them(
 
 def test_int8_keeps_confidences_beside_positions_in_pixels(tmp_path: Path) -> None:
     engine = add_detector(
-        tmp_path, [draw_noise(seed, RED) for seed in range(20)], prediction_type="tensors"
+        tmp_path, [draw_noise(seed, RED) for seed in range(20)], 600, prediction_type="tensors"
     )
     assert engine.manifest.evidence["int8"].flaw, (
         "a constant would give all predictions of this sample"
