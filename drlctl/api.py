@@ -64,20 +64,22 @@ def add_model(target: str | Path, **options: Any) -> str:
     Args:
         target: An ONNX file, `hf://OWNER/NAME`, or `package.module:factory`.
         **options: The command's options `name`, `data`, `samples`, `example`, `weights`, `shape`
-            and `variants`, and settings such as `fit`, `mean`, `std`, `colours`, `prediction_type`
-            or `classes` (a list).
+            and `variants`, and settings such as `preprocess`, `fit`, `mean`, `std`, `colours`,
+            `prediction_type` or `classes` (a list). A model whose preprocessing is neither given
+            nor published takes only tensors.
 
     Returns:
         The model's name, which `up`, `train` and `evaluate` accept.
 
     Raises:
-        InvalidConfig: An option is unknown or invalid.
+        InvalidConfig: An option is unknown or invalid, the samples need a preprocessing that is
+            not known, or the model is blind on them.
         InvalidDataset: The data cannot be read.
         InvalidModel: The network cannot be imported, exported or partitioned.
         MissingExtra: This kind of network needs an extra that is not installed.
 
     Example:
-        >>> drlctl.add_model("classifier.onnx", name="colours", classes=["red", "green", "blue"])
+        >>> drlctl.add_model("classifier.onnx", name="colours", preprocess="0-1")
         'colours'
     """
     if "unlabelled" in options:

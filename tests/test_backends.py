@@ -30,7 +30,12 @@ def test_answers_stay_right_while_triton_is_frozen_killed_and_replaced(
     monkeypatch.setitem(ENVIRONMENT, "DRLCTL_MODELS", str(tmp_path / "models"))
     other = write(tmp_path, NET, order=EYE[::-1]).rename(tmp_path / "other.onnx")
     file = write(tmp_path, NET, order=EYE)
-    assert run_cli("models", "add", str(file), "--variants", "fp32").returncode == 0
+    assert (
+        run_cli(
+            "models", "add", str(file), "--variants", "fp32", "--preprocess", "imagenet"
+        ).returncode
+        == 0
+    )
     port, address, rng = parse_port(free_address()), free_address(), np.random.default_rng(0)
     first = environment(tmp_path / "first")
     with ExitStack() as stack:

@@ -169,7 +169,7 @@ class Reader:
         )
         line = re.sub(r"127\.0\.0\.1:\d+", self._address, f"exec {command} {options}")
         line = line.replace("curl ", "curl --fail-with-body ")
-        line = line.replace("hf://microsoft/resnet-18", "resnet-18.onnx")
+        line = line.replace("hf://microsoft/resnet-18", "resnet-18.onnx --preprocess imagenet")
         for token in TOKEN.findall("".join(self.outputs.values())):
             line = line.replace("TOKEN", token)
         return line

@@ -22,6 +22,7 @@ from drlctl.experiments.results.records import Record, group_by_policy, read_rec
 from drlctl.operate.local_site import launch_site
 from drlctl.runtime.host.progress import ignore_progress
 from drlctl.runtime.models.spec.options import ModelOptions
+from drlctl.runtime.models.spec.settings import Settings
 from drlctl.runtime.transport.session import Session
 from drlctl.runtime.transport.sockets import Context
 from drlctl.site.site_config import read_site_scenario
@@ -176,7 +177,9 @@ def test_model_selection(run: Run, tmp_path: Path, monkeypatch: pytest.MonkeyPat
     large = write(tmp_path, f"{SIGNATURE} {{ {BODY} }}", order=EYE[::-1])
     add_model(
         str(large),
-        ModelOptions(name="MODEL", data=images, other_models=("small=small",)),
+        ModelOptions(
+            name="MODEL", data=images, other_models=("small=small",), settings=Settings(**PLAIN)
+        ),
         ignore_progress,
     )
     small, cascade = run(
@@ -197,7 +200,7 @@ def test_video(
     """The spot stays for two frames, and fades at an eighth of the resolution."""
     monkeypatch.setenv("DRLCTL_MODELS", str(tmp_path / "models"))
     options = shlex.split(
-        "--name DETECTOR --boxes rows --fit stretch --mean 0 --std 1 --min-confidence 0.5"
+        "--name DETECTOR --boxes rows --fit stretch --preprocess 0-1 --min-confidence 0.5"
     )
     added = run_here("models", "add", str(write_detector(tmp_path)), *options, cwd=tmp_path)
     assert added.returncode == 0, added.stderr

@@ -68,7 +68,7 @@ class Trial(NamedTuple):
 
     read: Callable[[str, Path], Tensors]
     sample: str
-    """`frames` of one camera, `silences`, or `copies` of one input."""
+    """`frames` of one camera with one typical image, `silences`, or `copies` of one input."""
     num_examples: int
     """The fastest models get so many that their number alone would prove a share below 1 %."""
     takes_files: bool = False
@@ -139,6 +139,8 @@ def write_sample(model: Model, inputs: Path, folder: Path) -> Path:
             )
             wavfile.write(sample / f"{index}.wav", untouched.SAMPLING_RATE_HZ, hiss)
 
+    if trial.sample == "frames":  # a detector that finds nothing in any sample is refused
+        shutil.copy(first, sample / f"typical{first.suffix}")
     if trial.takes_files:
         return sample
     requests = [trial.read(model.find_target(), file) for file in sorted(sample.iterdir())]

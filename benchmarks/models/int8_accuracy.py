@@ -2,7 +2,7 @@
 
 It is measured with a linear classifier of the network's logits.
 
-    drlctl models add photos:lite0 --weights lite0.pth --samples IMAGES
+    drlctl models add photos:lite0 --weights lite0.pth --samples IMAGES --preprocess imagenet
     python -m benchmarks.models.int8_accuracy lite0 IMAGES
 
 `IMAGES` has the folders `train` and `test` with one folder per class. The classifier is fitted to

@@ -273,7 +273,7 @@ def file_types(_path: str) -> Pipeline:
 
 
 ULTRAFACE = (
-    "--fit stretch --interpolation opencv --scale 1 --mean 127 --std 128 --boxes ssd --classes"
+    "--fit stretch --interpolation opencv --rgb --mean 127 --std 128 --boxes ssd --classes"
     " classes.txt"
 )
 YOLOX = (

@@ -139,9 +139,18 @@ def story(hosts: Hosts, work: Path, model: Path, folder: Path) -> None:
         print("".join(f"  | {line}\n" for line in text.splitlines()) + f"  exit code {code}")
 
     print(
-        hosts.run("edge", "models", "add", model, "--name", "classifier", "--samples", folder)[1][
-            -300:
-        ]
+        hosts.run(
+            "edge",
+            "models",
+            "add",
+            model,
+            "--name",
+            "classifier",
+            "--samples",
+            folder,
+            "--preprocess",
+            "imagenet",
+        )[1][-300:]
     )
     init = hosts.start("edge", "init", "classifier", "--name", "box")
     tokens = tokens_of(init)

@@ -164,6 +164,8 @@ def add_model(model: Path, images: Path) -> str:
         str(images),
         "--variants",
         "fp32",
+        "--preprocess",
+        "imagenet",
         "--fit",
         "stretch",
         "--name",

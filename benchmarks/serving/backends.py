@@ -138,7 +138,18 @@ def main() -> None:
             }
         )
         subprocess.run(
-            [*DRLCTL, "models", "add", given.model, "--name", "net", "--variants", "fp32"],
+            [
+                *DRLCTL,
+                "models",
+                "add",
+                given.model,
+                "--name",
+                "net",
+                "--variants",
+                "fp32",
+                "--preprocess",
+                "imagenet",
+            ],
             stdout=sys.stderr,
             check=True,
         )

@@ -71,7 +71,19 @@ class Site:
             Path.read_bytes, itertools.cycle(random.Random(0).sample(files, len(files)))
         )
         if "net" not in self.run("models", "list").split():
-            print(self.run("models", "add", model, "--name", "net", "--samples", folder))
+            print(
+                self.run(
+                    "models",
+                    "add",
+                    model,
+                    "--name",
+                    "net",
+                    "--samples",
+                    folder,
+                    "--preprocess",
+                    "imagenet",
+                )
+            )
 
         server = machines.start(
             "first",

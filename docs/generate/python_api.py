@@ -48,7 +48,8 @@ SECTIONS = (
 ```python
 import drlctl
 
-with drlctl.up("classifier.onnx", settings=["workload.deadline_s=300ms"]) as client:
+model = drlctl.add_model("classifier.onnx", preprocess="imagenet")
+with drlctl.up(model, settings=["workload.deadline_s=300ms"]) as client:
     print(client.infer("photo.jpg"))
 ```""",
         "",

@@ -34,6 +34,7 @@ from drlctl.runtime.models.datasets.arrays import (
     split_by_example,
 )
 from drlctl.runtime.models.datasets.sounds import SUFFIX, fit_samples, read_samples
+from drlctl.runtime.models.spec.preprocessing import describe_missing, list_missing
 
 Data = (
     str
@@ -329,9 +330,18 @@ def _describe_crop(frame: Frame, width: int, height: int) -> tuple[str, ...]:
 
 
 def _check_takes_images(manifest: Manifest, given: str, form: str = "the arrays") -> None:
-    if manifest.images is None:
-        expected = ", ".join(f"{own.name} {own}" for own in _choose_types(manifest, np.empty(0)))
-        raise InvalidTensor(f"{manifest.model!r} takes no {given}; give {form} {expected}")
+    if manifest.images is not None:
+        return
+
+    expected = ", ".join(f"{own.name} {own}" for own in _choose_types(manifest, np.empty(0)))
+    if missing := list_missing(manifest.origins):
+        raise InvalidTensor(
+            f"{describe_missing(manifest.model, missing)}. Until then, give {form} {expected}"
+        )
+
+    may_be_for_files = len(manifest.own_inputs) == 1 and not manifest.sampling_rate_hz
+    hint = ". If it is for images or sounds, add it with --preprocess" if may_be_for_files else ""
+    raise InvalidTensor(f"{manifest.model!r} takes no {given}; give {form} {expected}{hint}")
 
 
 # ---------------------------------------------------------------- arrays
@@ -400,7 +410,9 @@ def _fit_tensor(data: Any, own: TensorType, manifest: Manifest) -> np.ndarray:
     batched = tensor if own.allows(tensor.shape) else tensor[None]
     fitted = _convert_dtype(batched, own, may_be_pixels=may_be_pixels)
     if not own.allows(fitted.shape) or not has_dtype(fitted, own):
-        if manifest.images is None:
+        if missing := list_missing(manifest.origins):
+            hint = f"; {describe_missing(manifest.model, missing)}"
+        elif manifest.images is None:
             hint = ""
         else:
             hint = "; or give an image as uint8[height, width, 3], and several to `infer_batch`"

@@ -13,6 +13,7 @@ from drlctl.commands.options import (
     JsonOption,
     NameOption,
     OutOption,
+    PreprocessOption,
     SamplesOption,
     SeedOption,
     SetOption,
@@ -42,6 +43,7 @@ def command(
     slo: SloOption = "",
     degrade: DegradeOption = None,
     samples: SamplesOption = "",
+    preprocess: PreprocessOption = "",
     settings: SetOption = None,
     quick: Annotated[
         bool,
@@ -70,7 +72,7 @@ def command(
     from drlctl.runtime.host.platforms import require_posix
 
     settings = [*(settings or ()), *list_goal_settings(slo, degrade=degrade)]
-    given = prepare_targets(targets, samples, degrade=degrade)
+    given = prepare_targets(targets, samples, preprocess, degrade=degrade)
     model, scenario = given.model, given.scenario or "demo"
     chosen = load_scenario(scenario, settings=settings)
     if scenario == "demo" and model not in ("", chosen.model):

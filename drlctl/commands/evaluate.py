@@ -23,6 +23,7 @@ from drlctl.commands.options import (
     JsonOption,
     NameOption,
     OutOption,
+    PreprocessOption,
     ProfileOption,
     RayOption,
     SamplesOption,
@@ -103,6 +104,7 @@ def command(
     slo: SloOption = "",
     degrade: DegradeOption = None,
     samples: SamplesOption = "",
+    preprocess: PreprocessOption = "",
     settings: SetOption = None,
     profile: ProfileOption = None,
     bundle: Annotated[
@@ -218,7 +220,9 @@ def command(
         return
 
     settings = [*(settings or ()), *list_goal_settings(slo, degrade=degrade)]
-    given = prepare_targets(targets, samples, degrade=degrade, site=site, has_many_scenarios=True)
+    given = prepare_targets(
+        targets, samples, preprocess, degrade=degrade, site=site, has_many_scenarios=True
+    )
     model = given.model
     bundles = bundle or []
     names, own = _split_trainings(policy or [])

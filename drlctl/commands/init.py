@@ -23,6 +23,7 @@ from drlctl.commands.options import (
     HostsOption,
     MachineNameOption,
     OnTimeOption,
+    PreprocessOption,
     ProviderOption,
     SamplesOption,
     ServiceOption,
@@ -38,7 +39,7 @@ from drlctl.console.completion import complete_target
 from drlctl.console.output import ProgressLine, note, print_text
 
 if TYPE_CHECKING:
-    from drlctl.operate.founding import InitArguments
+    from drlctl.operate.founding import Change, InitArguments
     from drlctl.operate.services import Unit
     from drlctl.runtime.inference.providers import BackendConfig
     from drlctl.runtime.messages import Tier
@@ -88,6 +89,7 @@ def command(
     energy: EnergyOption = "",
     degrade: DegradeOption = None,
     samples: SamplesOption = "",
+    preprocess: PreprocessOption = "",
     settings: Annotated[
         list[str] | None,
         typer.Option(
@@ -167,7 +169,9 @@ def command(
         from drlctl.site.machine import choose_machine_name
 
         own_name = choose_machine_name(name)
-        given = founding.InitArguments(founding.read_change(models, settings), samples, bundle)
+        given = founding.InitArguments(
+            founding.read_change(models, settings), samples, bundle, preprocess
+        )
         _write_site(folder, given, listen=listen, http=http, hosts=address)
 
         options = _make_node_options(node_listen, node_http, provider, servers, allowed)
@@ -226,7 +230,7 @@ def _write_site(
     from drlctl.operate.init_record import save_init_record
 
     new, record = founding.leave_out_repeated(folder, given, note)
-    change = prepare_change(folder, new.change, new.samples)
+    change = _prepare_models(folder, new)
     with ProgressLine() as progress:
         release = founding.plan_release(folder, change, new.bundle, progress, note)
 
@@ -234,6 +238,21 @@ def _write_site(
     if release is not None:
         release()
     save_init_record(folder, record)
+
+
+def _prepare_models(folder: Path, new: InitArguments) -> Change:
+    """Prepare the models. An existing site has its own, and also starts if these lack a setting."""
+    from drlctl.runtime.models.spec.preprocessing import UnknownPreprocessing
+    from drlctl.site.site_config import read_site_config
+
+    is_new = not read_site_config(folder)
+    try:
+        return prepare_change(folder, new.change, new.samples, new.preprocess, may_ask=is_new)
+    except UnknownPreprocessing as exc:
+        if is_new:
+            raise
+        note(f"the site keeps its models as they are. Prepared anew, {exc}")
+        return new.change._replace(models=[])
 
 
 def _make_node_options(

@@ -9,6 +9,7 @@ import typer
 
 from drlctl.commands.options import (
     JsonOption,
+    PreprocessOption,
     SamplesOption,
     WideOption,
     find_given_options,
@@ -51,18 +52,15 @@ MeanOption = Annotated[
     str,
     typer.Option(
         help=(
-            "Mean of each channel, of values in 0..1 [default: as published, else ImageNet's; 0"
-            " for grey]."
+            "Mean of each channel, in the network's order [default: as published; ImageNet's for"
+            " `build`]."
         )
     ),
 ]
 StdOption = Annotated[
     str,
     typer.Option(
-        help=(
-            "Standard deviation of each channel [default: as published, else ImageNet's; 1 for"
-            " grey]."
-        )
+        help=("Standard deviation of each channel [default: as published; ImageNet's for `build`].")
     ),
 ]
 VariantsOption = Annotated[
@@ -79,6 +77,12 @@ VariantsOption = Annotated[
 def _make_setting(text: str, *names: str, **limits: Any) -> Any:
     """An option whose default comes from the model's configuration, or is assumed."""
     help_text = f"{text} [default: as published or assumed]."
+    return typer.Option(*names, help=help_text, show_default=False, **limits)
+
+
+def _make_fact(text: str, *names: str, **limits: Any) -> Any:
+    """An option that is never assumed."""
+    help_text = f"{text} [default: as in --preprocess, or as published]."
     return typer.Option(*names, help=help_text, show_default=False, **limits)
 
 
@@ -103,6 +107,7 @@ def add_command(
         ),
     ] = "",
     samples: SamplesOption = "",
+    preprocess: PreprocessOption = "",
     example: Annotated[
         str,
         typer.Option(
@@ -145,16 +150,16 @@ def add_command(
         ),
     ] = None,
     bgr: Annotated[
-        bool | None, _make_setting("Channel order: BGR, as in OpenCV, or RGB", "--bgr/--rgb")
+        bool | None, _make_fact("Channel order: BGR, as in OpenCV, or RGB", "--bgr/--rgb")
     ] = None,
     scale: Annotated[
         float | None,
-        _make_setting("Scale of pixel values (0..255) before --mean and --std; usually 1/255 or 1"),
+        _make_fact("Scale of pixel values (0..255) before --mean and --std; usually 1/255 or 1"),
     ] = None,
     mean: MeanOption = "",
     std: StdOption = "",
     sampling_rate: Annotated[
-        int | None, _make_setting("Sampling rate of the network's audio input, in Hz", min=1)
+        int | None, _make_fact("Sampling rate of the network's audio input, in Hz", min=1)
     ] = None,
     standardise: Annotated[
         bool | None,
@@ -221,8 +226,9 @@ def add_command(
 
     The network is split into stages, quantised and profiled, but not trained. Each partition point
     is verified against your original model. Preprocessing and the meaning of the outputs come from
-    the options, else from the model's configuration and metadata, else they are assumed. The
-    command prints each setting with its origin.
+    the options, else from the model's configuration and metadata. The value range, normalisation,
+    channel order and sampling rate are never assumed: without them, the model takes only tensors.
+    The command prints each setting with its origin.
 
     A model remembers its options, so adding it again changes only those that you give.
     """
@@ -230,9 +236,11 @@ def add_command(
     from drlctl.runtime.models.spec.options import ModelOptions, parse_inputs
     from drlctl.runtime.models.spec.settings import Settings
     from drlctl.workflows.modelling.building import add_model
+    from drlctl.workflows.modelling.question import ask_preprocessing
 
     first, further = parse_inputs(shape, dtype) if shape else (None, {})
     settings = Settings(
+        preprocess=preprocess or None,
         fit=fit,
         resize=resize,
         padding=padding,
@@ -269,7 +277,7 @@ def add_command(
     fields = {"exits": "has_exits", "variant": "other_models"}
     given = [fields.get(each, each) for each in find_given_options(context)]
     with ProgressLine() as progress:
-        built = add_model(target, options, progress, reset=given)
+        built = add_model(target, options, progress, reset=given, ask=ask_preprocessing)
     if as_json:
         print_json(built)
     else:

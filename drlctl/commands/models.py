@@ -1,4 +1,4 @@
-"""`drlctl models list | remove | show | split`, and the commands of modelling.py."""
+"""`drlctl models confirm | list | remove | show | split`, and the commands of modelling.py."""
 
 from __future__ import annotations
 
@@ -16,6 +16,27 @@ app = typer.Typer(help="Add, build, list, remove, split and compress models.", n
 app.command("add")(modelling.add_command)
 app.command("build")(modelling.build_command)
 app.command("compress")(modelling.compress_command)
+
+
+@app.command("confirm")
+def confirm_command(
+    name: Annotated[
+        str,
+        typer.Argument(
+            help="A model that `drlctl status` asks about.", autocompletion=complete_model
+        ),
+    ],
+) -> None:
+    """Confirm the preprocessing that an earlier drlctl guessed.
+
+    The model then remembers it like your own options. Nothing is built or released, and its
+    predictions stay the same.
+    """
+    from drlctl.workflows.modelling.guesses import confirm_guess
+
+    confirmed = [f"confirmed for {name}: {options}" for options in confirm_guess(name)]
+    for line in confirmed or [f"the preprocessing of {name} is not a guess"]:
+        print_text(line)
 
 
 @app.command("list")

@@ -218,6 +218,18 @@ SamplesOption = Annotated[
         ),
     ),
 ]
+PreprocessOption = Annotated[
+    str,
+    typer.Option(
+        "--preprocess",
+        metavar="NAME",
+        help=(
+            "How the model's inputs were prepared in its training: imagenet, inception (-1..1),"
+            " clip, caffe, 0-1 or 0-255 for images, or a sampling rate like 16kHz. With unknown,"
+            " it takes only tensors [default: as published, or as given earlier]."
+        ),
+    ),
+]
 BundleOption = Annotated[
     Path | None,
     typer.Option(

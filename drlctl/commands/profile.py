@@ -11,6 +11,7 @@ from drlctl.commands.options import (
     DegradeOption,
     JsonOption,
     ModelAndScenarioArgument,
+    PreprocessOption,
     SamplesOption,
     SetOption,
     SloOption,
@@ -32,6 +33,7 @@ def command(
     slo: SloOption = "",
     degrade: DegradeOption = None,
     samples: SamplesOption = "",
+    preprocess: PreprocessOption = "",
     site: Annotated[
         bool,
         typer.Option(
@@ -91,15 +93,15 @@ def command(
             param_hint="--site",
         )
     if table is not None:
-        if settings or samples or privacy:
+        if settings or samples or preprocess or privacy:
             raise typer.BadParameter(
-                "a table needs no settings, --samples or --privacy; leave them out",
+                "a table needs no settings, --samples, --preprocess or --privacy; leave them out",
                 param_hint="--from",
             )
         _profile_from_table(table, _read_table_model(targets), out, wide=wide, as_json=as_json)
         return
 
-    given = prepare_targets(targets, samples, degrade=degrade, site=site)
+    given = prepare_targets(targets, samples, preprocess, degrade=degrade, site=site)
     model, scenario = given.model, given.scenario
     if site:
         _profile_site(scenario, model, settings, out, wide=wide, as_json=as_json)

@@ -14,7 +14,7 @@ import msgspec
 import typer
 
 from drlctl.commands.options import JsonOption
-from drlctl.console.output import print_json, print_line
+from drlctl.console.output import print_json, print_line, print_text
 
 if TYPE_CHECKING:
     from drlctl.operate.status import SystemStatus
@@ -61,11 +61,26 @@ def command(
                 _watch(questions.ask, as_json=as_json)
             return
         status = questions.ask()
+    guesses = [] if address else _describe_guesses()
     if as_json:
-        print_json(_as_json(status))
+        print_json(_as_json(status) | {"guesses": guesses})
     else:
         print_status(status, sys.stdout)
+        for line in ["", *guesses] if guesses else ():
+            print_text(line)
     raise typer.Exit(1 if status.problems else 0)
+
+
+def _describe_guesses() -> list[str]:
+    """The guessed preprocessing of the site whose controller is on this host."""
+    from drlctl.runtime.errors import DrlctlError
+    from drlctl.site.folder import find_site_dir
+    from drlctl.workflows.modelling.guesses import describe_site_guesses
+
+    try:
+        return describe_site_guesses(find_site_dir())
+    except DrlctlError as exc:  # the status matters most when the site's files are damaged
+        return [f"the site's models cannot be read: {exc}"]
 
 
 def _as_json(status: SystemStatus) -> dict[str, object]:

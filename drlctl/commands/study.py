@@ -23,6 +23,7 @@ from drlctl.commands.options import (
     JsonOption,
     NameOption,
     OutOption,
+    PreprocessOption,
     SamplesOption,
     ScenarioArgument,
     SetOption,
@@ -68,6 +69,7 @@ def techniques(
     slo: SloOption = "",
     degrade: DegradeOption = None,
     samples: SamplesOption = "",
+    preprocess: PreprocessOption = "",
     technique: TechniqueOption = None,
     seeds: Annotated[
         str,
@@ -101,7 +103,7 @@ def techniques(
     from drlctl.workflows.studies.techniques import run_techniques
 
     settings = [*(settings or ()), *list_goal_settings(slo, degrade=degrade)]
-    given = prepare_targets(targets, samples, degrade=degrade)
+    given = prepare_targets(targets, samples, preprocess, degrade=degrade)
     chosen = load_scenario(given.scenario or "calm", settings=settings)
     chosen.check_usual_nodes("the study of techniques")
     with ProgressLine() as progress:

@@ -70,6 +70,7 @@ def split_targets(words: Sequence[str] | None, *, has_many_scenarios: bool = Fal
 def prepare_targets(
     words: Sequence[str] | None,
     samples: str = "",
+    preprocess: str = "",
     *,
     degrade: bool | None = None,
     site: bool = False,
@@ -80,20 +81,24 @@ def prepare_targets(
     Args:
         words: The command's arguments.
         samples: The value of --samples.
+        preprocess: The value of --preprocess.
         degrade: The value of --degrade. It gets a warning if it can have no effect.
         site: Whether --site is given, so that a folder takes the place of the scenario.
         has_many_scenarios: Whether the command takes several scenarios.
     """
     from drlctl.workflows.modelling.building import resolve_models
+    from drlctl.workflows.modelling.question import ask_preprocessing
 
     if site:
         if samples:
             raise typer.BadParameter("a site gets samples from `drlctl release --samples`")
+        if preprocess:
+            raise typer.BadParameter("`drlctl release --preprocess` changes a site's preprocessing")
         targets = _split_site_targets(words or ())
     else:
         targets = split_targets(words, has_many_scenarios=has_many_scenarios)
 
-    models = resolve_models(targets.models, samples)
+    models = resolve_models(targets.models, samples, preprocess, ask_preprocessing)
     if degrade and not site:
         _warn_without_variants(models)
     return targets._replace(models=models)
@@ -125,18 +130,21 @@ def _warn_without_variants(models: Sequence[str]) -> None:
             note(f"warning: {NOTHING_TO_DEGRADE % model}")
 
 
-def prepare_change(site: Path, change: Change, samples: str) -> Change:
+def prepare_change(
+    site: Path, change: Change, samples: str, preprocess: str = "", *, may_ask: bool = True
+) -> Change:
     """Turn the model files of `init` or `release` into names.
 
-    Samples without a model are for the one that the site serves.
+    Samples or a preset without a model are for the one that the site serves.
     """
     from drlctl.site.site_config import read_site_config, read_site_scenario
     from drlctl.workflows.modelling.building import resolve_models
+    from drlctl.workflows.modelling.question import ask_preprocessing
     from drlctl.workflows.modelling.sites import remember_site
 
     models: Sequence[str] = change.models
-    if samples and not models and read_site_config(site):
+    if (samples or preprocess) and not models and read_site_config(site):
         models = read_site_scenario(site).models
-    names = resolve_models(models, samples)
+    names = resolve_models(models, samples, preprocess, ask_preprocessing if may_ask else None)
     remember_site(site)
     return change._replace(models=names, has_samples=bool(samples))

@@ -17,6 +17,7 @@ from drlctl.commands.options import (
     DegradeOption,
     JsonOption,
     ModelAndScenarioArgument,
+    PreprocessOption,
     ProfileOption,
     RayOption,
     SamplesOption,
@@ -42,6 +43,7 @@ def command(
     slo: SloOption = "",
     degrade: DegradeOption = None,
     samples: SamplesOption = "",
+    preprocess: PreprocessOption = "",
     site: Annotated[
         bool,
         typer.Option(
@@ -130,7 +132,7 @@ def command(
 
     settings = [*(settings or ()), *list_goal_settings(slo, degrade=degrade)]
     _check_options(profile, settings, site=site, resume=resume, release=release)
-    given = prepare_targets(targets, samples, degrade=degrade, site=site)
+    given = prepare_targets(targets, samples, preprocess, degrade=degrade, site=site)
     model, scenario = given.model, given.scenario
     if site:
         measured_site = measure_site(scenario, model, settings)

@@ -16,6 +16,7 @@ from drlctl.commands.options import (
     OnTimeOption,
     OutOption,
     OwnPolicyOption,
+    PreprocessOption,
     SamplesOption,
     SetOption,
     SloOption,
@@ -51,6 +52,7 @@ def command(
     energy: EnergyOption = "",
     degrade: DegradeOption = None,
     samples: SamplesOption = "",
+    preprocess: PreprocessOption = "",
     settings: SetOption = None,
     bundle: BundleOption = None,
     policy: OwnPolicyOption = "",
@@ -103,6 +105,7 @@ def command(
     from drlctl.workflows.comparison.policies import make_learned_rule
     from drlctl.workflows.jobs.beside_requests import attend_job
     from drlctl.workflows.modelling.building import resolve_models
+    from drlctl.workflows.modelling.question import ask_preprocessing
     from drlctl.workflows.playground import Playground
     from drlctl.workflows.serving import choose_http_address, choose_scenario, occupy_temporary_site
 
@@ -111,7 +114,7 @@ def command(
     trained = load_bundle(bundle) if bundle is not None else None
     goals = list_goal_settings(slo, on_time, traffic, energy, degrade=degrade)
     given = split_targets(targets)
-    models = resolve_models(given.models, samples)
+    models = resolve_models(given.models, samples, preprocess, ask_preprocessing)
     chosen = choose_scenario(given.scenario, [*(settings or ()), *goals], models, trained)
     policies = []
     tau = None

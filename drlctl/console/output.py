@@ -92,7 +92,6 @@ class ProgressLine:
         if sys.stderr.isatty():
             self._progress = _make_bar()
             self._progress.add_task("", total=1.0)
-            self._progress.start()
         return self
 
     def __exit__(self, *exc: object) -> None:
@@ -104,6 +103,7 @@ class ProgressLine:
         since_s = time.monotonic() - self._last_at_s
         part = int(share * PLAIN_PARTS)
         if self._progress is not None:
+            self._progress.start()  # only now, so that a question before it has the terminal
             self._progress.update(
                 self._progress.task_ids[0], description=make_printable(step), completed=share
             )

@@ -34,6 +34,7 @@ from drlctl.runtime.artifacts.tensor_types import BYTES, DATATYPE_NAMES, DATATYP
 from drlctl.runtime.artifacts.text_input import TEXT_FIELDS
 from drlctl.runtime.errors import InvalidInput, InvalidTensor, describe_unknown_name
 from drlctl.runtime.host.limits import check_free_memory
+from drlctl.runtime.models.spec.preprocessing import list_missing
 from drlctl.runtime.transport.codecs.payload import MAX_TENSOR_BYTES
 
 MAX_TEXTS = 65_536
@@ -245,9 +246,14 @@ def read_plain_texts(body: bytearray) -> dict[str, str] | None:
 
 
 def takes_files(manifest: Manifest) -> bool:
-    """Whether this model reads an input of the type BYTES as an image or sound file, not texts."""
+    """Whether this model reads an input of the type BYTES as an image or sound file, not texts.
+
+    One that lacks its preprocessing does too, so that the refusal names what is missing.
+    """
     return len(manifest.input_names) == 1 and (
-        manifest.images is not None or manifest.sampling_rate_hz > 0
+        manifest.images is not None
+        or manifest.sampling_rate_hz > 0
+        or bool(list_missing(manifest.origins))
     )
 
 

@@ -102,6 +102,7 @@ class InitArguments(NamedTuple):
     change: Change
     samples: str
     bundle: Path | None
+    preprocess: str = ""
 
 
 def read_change(arguments: Sequence[str] | None, settings: Sequence[str]) -> Change:
@@ -132,12 +133,13 @@ def leave_out_repeated(
 
     Raises InvalidConfig and InvalidRelease.
     """
-    change, samples, bundle = given
+    change, samples, bundle, preprocess = given
     scenario_text = ""
     if change.scenario is not None:
         scenario_text = change_site_config("", change.scenario, change.settings)
+    presets = [preprocess] if preprocess else []
     now = InitRecord(
-        models=(*change.models, samples) if change.models or samples else (),
+        models=(*change.models, samples, *presets) if change.models or samples or presets else (),
         scenario=scenario_text,
         bundle=str(bundle or ""),
         settings={name_key(setting): setting for setting in change.settings},
@@ -150,7 +152,7 @@ def leave_out_repeated(
     history = InitHistory(folder, record)
     if history.has_had("models", now):
         change = change._replace(models=[])
-        samples = ""
+        samples = preprocess = ""
     if history.has_had("bundle", now):
         bundle = None
 
@@ -163,7 +165,7 @@ def leave_out_repeated(
                 f"the site keeps its released settings in place of {', '.join(ignored)}; `drlctl"
                 " release` changes them"
             )
-    return InitArguments(change, samples, bundle), record.add(now)
+    return InitArguments(change, samples, bundle, preprocess), record.add(now)
 
 
 def plan_release(

@@ -29,7 +29,7 @@ class InitRecord(msgspec.Struct, frozen=True, kw_only=True):
     """The last argument of each kind; empty if there was none."""
 
     models: tuple[str, ...] = ()
-    """The models as they were typed, followed by the value of --samples."""
+    """The models as they were typed, followed by the values of --samples and --preprocess."""
     scenario: str = ""
     """The site configuration that a scenario gave."""
     bundle: str = ""

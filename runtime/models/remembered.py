@@ -22,6 +22,7 @@ from drlctl.runtime.models.datasets.built_in import BUILT_IN
 from drlctl.runtime.models.registry import list_names, read_addition, read_known_spec, read_source
 from drlctl.runtime.models.spec.fingerprints import hash_data
 from drlctl.runtime.models.spec.options import ModelOptions
+from drlctl.runtime.models.spec.preprocessing import NEVER_GUESSED
 from drlctl.runtime.models.spec.settings import OPTION, Settings, update_origins
 from drlctl.runtime.models.spec.zoo import ModelSpec
 
@@ -85,6 +86,8 @@ def recall_options(name: str, named: ModelOptions, reset: Sequence[str] = ()) ->
         kept = replace(kept, data="", samples="", example="")
     if named.shape:
         kept = replace(kept, further_inputs={})
+    if named.settings.preprocess:  # else the earlier options would override the new preset
+        reset = [*reset, *NEVER_GUESSED]
     settings = _leave_out(kept.settings, [*select_given(named.settings), *reset])
     return replace(_leave_out(kept, [*select_given(named), *reset]), settings=settings)
 
@@ -126,6 +129,23 @@ def needs_samples(name: str, samples: str) -> bool:
     if addition is None or not addition.samples_sha256:
         return True
     return addition.samples_sha256 != hash_samples(samples)
+
+
+def needs_preset(name: str, preprocess: str) -> bool:
+    """Whether --preprocess is given, and the model was not added with exactly this one."""
+    if not preprocess:
+        return False
+    addition = read_addition(name)
+    return addition is None or addition.options.settings.preprocess != preprocess
+
+
+def took_files(name: str) -> bool:
+    """Whether the last model of this name was added for images or sounds."""
+    try:
+        spec = read_known_spec(name)
+    except UnknownModel:  # adding the model again repairs a damaged entry
+        return False
+    return spec is not None and spec.takes_files
 
 
 def find_source(name: str) -> str:

@@ -248,7 +248,14 @@ def test_goals(run: Run, tiny_scenarios: object, monkeypatch: pytest.MonkeyPatch
 
 def test_int8_accuracy(run: Run, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("DRLCTL_MODELS", str(tmp_path / "models"))
-    add_from_text(tmp_path, "net", f"{SIGNATURE} {{ {BODY} }}", colours(tmp_path), EYE[::-1])
+    add_from_text(
+        tmp_path,
+        "net",
+        f"{SIGNATURE} {{ {BODY} }}",
+        colours(tmp_path),
+        EYE[::-1],
+        preprocess="imagenet",
+    )
     assert "fp32" in run("int8_accuracy net colours")
 
 

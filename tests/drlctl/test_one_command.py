@@ -51,7 +51,7 @@ def _own_model(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
 def found(*arguments: str, samples: str = "") -> ReleaseFolder:
     """Make the releases of `drlctl init` in the folder `site`, without starting it."""
     site = Path("site")
-    change = prepare_change(site, read_change(arguments, [NO_IMAGE_CODECS]), samples)
+    change = prepare_change(site, read_change(arguments, [NO_IMAGE_CODECS]), samples, "imagenet")
     release = plan_release(site, change, None, ignore_progress, print)
     prepare_site(site)
     if release is not None:
@@ -68,7 +68,7 @@ def test_commands_agree(name: str) -> None:
         command = command.commands[word]
 
     options = {option for parameter in command.params for option in parameter.opts}
-    assert {"--slo", "--degrade", "--samples"} <= options
+    assert {"--slo", "--degrade", "--samples", "--preprocess"} <= options
     assert command.params[0].metavar.startswith("[MODEL]")
 
 
@@ -101,7 +101,7 @@ def test_train_keeps_the_slo_for_a_slow_model(
 
 def test_samples_are_prepared_once_and_again_when_they_change() -> None:
     def prepare(target: str, samples: str) -> Path:
-        return ensure_model(resolve_model(target, samples))
+        return ensure_model(resolve_model(target, samples, "imagenet"))
 
     plain = prepare("net.onnx", "")
     sampled = prepare("net", "images")
@@ -136,7 +136,7 @@ def test_samples_never_bring_in_changed_preprocessing(run_here: RunHere, tmp_pat
 
 
 def test_networks_without_a_hash_are_told_apart_by_their_outputs(tmp_path: Path) -> None:
-    plain = ensure_model(resolve_model("net.onnx"))
+    plain = ensure_model(resolve_model("net.onnx", preprocess="imagenet"))
     sampled = ensure_model(resolve_model("net.onnx", "images"))
     write(tmp_path, NETWORK, order=EYE[::-1])
     other = ensure_model(resolve_model("net.onnx"))
@@ -153,7 +153,7 @@ def test_degrade_without_samples_says_what_to_do(capsys: pytest.CaptureFixture[s
     prepare_targets(["net.onnx"], degrade=True)
     assert "has no effect on net" in capsys.readouterr().err
 
-    prepare_targets(["net.onnx"], "images", degrade=True)
+    prepare_targets(["net.onnx"], "images", "imagenet", degrade=True)
     assert "has no effect" not in capsys.readouterr().err
 
 
@@ -185,7 +185,9 @@ def test_up_then_the_advised_release_then_down(run_here: RunHere, tmp_path: Path
         return done.stdout + done.stderr
 
     slow_device = "--set=topology.device.full_model_s=600ms"
-    with up(tmp_path, tmp_path / "net.onnx", "--slo=500ms", slow_device) as running:
+    with up(
+        tmp_path, tmp_path / "net.onnx", "--slo=500ms", "--preprocess=imagenet", slow_device
+    ) as running:
         until(lambda: run_here("status", cwd=tmp_path).returncode == 0)
         (verdict,) = json.loads(run("status", "--json"))["verdicts"]
         assert (verdict["outage"], verdict["remedy"]) == ("late", "samples")

@@ -65,7 +65,9 @@ def test_an_onnx_file_is_added_and_served(tmp_path: Path) -> None:
         order=EYE[::-1],
     )
     images = paint(tmp_path, blue="blue", green="lime", red="red")
-    added = json.loads(output("models", "add", str(file), "--data", images, "--json"))
+    added = json.loads(
+        output("models", "add", str(file), "--data", images, "--preprocess", "imagenet", "--json")
+    )
     assert list(added["variants"]) == ["fp32"]
     assert added["variants"]["fp32"]["accuracy"] == [1.0]
     assert "no layer gains time" in output("models", "show", "net")
@@ -91,7 +93,7 @@ def test_a_machine_joins_without_the_extra_site(
         order=EYE[::-1],
     )
     images = paint(tmp_path, blue="blue", green="lime", red="red")
-    output("models", "add", str(file), "--data", images)
+    output("models", "add", str(file), "--data", images, "--preprocess", "imagenet")
     own = ("--listen", free_address(), "--node-listen", free_address(), "--http", "127.0.0.1:0")
     with running(tmp_path / "edge", "init", "net", *own) as init:
         token = next(line.split()[2] for line in init.stdout if line.startswith("drlctl join "))
@@ -142,6 +144,8 @@ def test_another_model_is_served_as_a_variant(
         str(large),
         "--data",
         images,
+        "--preprocess",
+        "imagenet",
         "--variant",
         "small=coarse",
         "--name",

@@ -41,7 +41,7 @@ def add_colour_model() -> None:
         pooled = GlobalAveragePool(x)  rgb = Flatten(pooled)  y = Softmax(rgb)
     }"""
     save_model("colours.onnx", text, {"names": json.dumps(COLOURS)})
-    run("models", "add", "colours.onnx", "--mean", "0", "--std", "1")
+    run("models", "add", "colours.onnx", "--preprocess", "0-1")
 
 
 def add_token_model() -> None:

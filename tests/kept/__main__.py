@@ -22,6 +22,7 @@ from drlctl.runtime.messages import WIRE_VERSION, Work
 from drlctl.runtime.models.added.spec import add_spec
 from drlctl.runtime.models.build import build_spec
 from drlctl.runtime.models.spec.options import ModelOptions
+from drlctl.runtime.models.spec.settings import Settings
 from drlctl.runtime.profiling.profile import save_profile
 from drlctl.runtime.profiling.reference import build_reference_profile
 from drlctl.runtime.storage.files import write_json
@@ -103,7 +104,11 @@ def keep_model(folder: Path, scratch: Path) -> None:
         NETWORK,
         **{name: rng.normal(0.05, 0.2, shape).astype(np.float32) for name, shape in shapes.items()},
     )
-    options = ModelOptions(data=paint(scratch, blue="blue", red="red"), variants=("fp32", "fp16"))
+    options = ModelOptions(
+        data=paint(scratch, blue="blue", red="red"),
+        variants=("fp32", "fp16"),
+        settings=Settings(preprocess="imagenet"),
+    )
     model = shutil.copytree(build_spec(add_spec(str(file), options), scratch), folder / "model")
     image = io.BytesIO()
     Image.fromarray(rng.integers(0, 256, (16, 16, 3), np.uint8)).save(image, "png")

@@ -37,8 +37,8 @@ IMAGES = {
 """Folder -> the number of its images, their side and their JPEG quality."""
 PREPROCESSING = "--samples examples --fit stretch --interpolation bilinear"
 OPTIONS = {
-    "classifier": PREPROCESSING,
-    "detector": f"{PREPROCESSING} --variants fp32 --boxes yolov8 --mean 0 --std 1",
+    "classifier": f"{PREPROCESSING} --preprocess imagenet",
+    "detector": f"{PREPROCESSING} --variants fp32 --boxes yolov8",
     "encoder": f"--input 1x{LENGTHS[1]} --variants fp32 --prediction-type embedding",
 }
 FOLDERS = {"classifier": ("small", "large"), "detector": ("scenes",), "encoder": ("sequences",)}

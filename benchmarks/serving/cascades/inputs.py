@@ -26,7 +26,7 @@ from drlctl.runtime.host.threads import map_in_threads
 from drlctl.runtime.media.images import find_all_images
 
 MODEL = "classifier"
-PREPROCESSING = "--fit stretch --interpolation bilinear"
+PREPROCESSING = "--preprocess imagenet --fit stretch --interpolation bilinear"
 NUM_SAMPLES = 300
 """The photographs that `models add` gets. They are never sent."""
 DECAY, NUM_STEPS = 1e-4, 200

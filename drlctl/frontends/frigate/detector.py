@@ -31,6 +31,7 @@ from drlctl.frontends.frigate.received import ReceivedModels
 from drlctl.runtime.artifacts.manifest import Manifest
 from drlctl.runtime.errors import InvalidConfig, InvalidInput, InvalidTensor, PeerLost, UnknownModel
 from drlctl.runtime.host.logs import log_state
+from drlctl.runtime.models.spec.preprocessing import describe_missing, list_missing
 from drlctl.runtime.transport.codecs.raw import Frame
 from drlctl.runtime.transport.sockets import is_local
 
@@ -200,6 +201,8 @@ class Detector:
             self._missing = (name, time.perf_counter() + ASK_AGAIN_S, str(exc))
             raise
 
+        if unknown := list_missing(manifest.origins):
+            raise InvalidInput(describe_missing(manifest.model, unknown))
         if not manifest.is_detector:
             raise InvalidInput(
                 f"{manifest.model} is not a detector; add it with --prediction-type boxes"

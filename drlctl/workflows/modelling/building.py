@@ -7,7 +7,7 @@ All other commands, and the Python API, turn an ONNX file or an hf:// name into 
 from __future__ import annotations
 
 import shutil
-from collections.abc import Iterable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from pathlib import Path
 
 import msgspec
@@ -25,7 +25,14 @@ from drlctl.runtime.host.extras import needs_extra
 from drlctl.runtime.host.progress import Progress
 from drlctl.runtime.inference.early_exit import take_exits
 from drlctl.runtime.inference.engine import have_same_outputs
-from drlctl.runtime.models.added.description import Setting, describe, describe_assumptions
+from drlctl.runtime.models.added.description import (
+    Setting,
+    describe,
+    describe_assumptions,
+    format_options,
+    list_preprocessing_warnings,
+    read_guess,
+)
 from drlctl.runtime.models.added.sources import fingerprint_source, is_source, name_target
 from drlctl.runtime.models.build import build_own, build_spec, ensure_model
 from drlctl.runtime.models.building.memory_use import measure_loaded_bytes
@@ -48,13 +55,20 @@ from drlctl.runtime.models.remembered import (
     hash_samples,
     make_portable,
     merge_options,
+    needs_preset,
     needs_samples,
     recall_options,
     select_given,
+    took_files,
 )
 from drlctl.runtime.models.spec.options import ModelOptions, add_variant, name_option
-from drlctl.runtime.models.spec.zoo import ZOO
+from drlctl.runtime.models.spec.preprocessing import UNKNOWN, UnknownPreprocessing, list_missing
+from drlctl.runtime.models.spec.settings import Settings
+from drlctl.runtime.models.spec.zoo import ZOO, ModelSpec
 from drlctl.workflows.modelling.forgetting import INPUT_OPTIONS, forget_inputs
+
+Ask = Callable[[UnknownPreprocessing], str]
+"""Asks the user for the value of --preprocess, and returns nothing if nobody can answer."""
 
 
 class Confidence(msgspec.Struct, frozen=True, kw_only=True):
@@ -146,12 +160,17 @@ def build_model(target: str, options: ModelOptions, progress: Progress) -> Built
 
 
 def add_model(
-    target: str, options: ModelOptions, progress: Progress, reset: Sequence[str] = ()
+    target: str,
+    options: ModelOptions,
+    progress: Progress,
+    reset: Sequence[str] = (),
+    ask: Ask | None = None,
 ) -> Built:
     """Build and register a trained network without training it, or copy a built model's folder.
 
     A model that exists keeps the options that are not given again, except the fields in `reset`.
-    If these empty its samples, data or example, their copies are deleted.
+    If these empty its samples, data or example, their copies are deleted. `ask` is called if the
+    preprocessing is unknown, and the model remembers the answer.
     Raises like `add_spec`, `build_own` and `add_folder`.
     """
     if (Path(target) / MANIFEST_NAME).exists():
@@ -162,13 +181,14 @@ def add_model(
         return report(add_folder(Path(target)))
     # These import onnx, which the other commands need not wait for.
     from drlctl.runtime.models.added.other_models import describe_built, describe_file, split_option
-    from drlctl.runtime.models.added.spec import add_spec
 
     import_from_here()
     named = options
     options = _complete_options(target, named, reset)
+    variants = list(map(split_option, options.other_models))
+    spec, options = _specify(target, options, named, ask)
     others = {}
-    for name, model in map(split_option, options.other_models):
+    for name, model in variants:
         if name in others:
             raise InvalidConfig(f"--variant has the name {name!r} twice; give each variant its own")
         others[name] = (
@@ -176,7 +196,7 @@ def add_model(
             if model in list_names()
             else describe_file(model, options)
         )
-    spec = replace(add_spec(target, options, named), other_models=others)
+    spec = replace(spec, other_models=others)
     source = ModelSource(fingerprint_source(target)) if is_source(target) else None
     addition = Addition(
         choose_origin(target, spec.name),
@@ -187,6 +207,44 @@ def add_model(
     if any(field in reset and not getattr(named, field) for field in INPUT_OPTIONS):
         forget_inputs(spec.name, folder, options)
     return report(folder)
+
+
+def _specify(
+    target: str, options: ModelOptions, named: ModelOptions, ask: Ask | None
+) -> tuple[ModelSpec, ModelOptions]:
+    """The specification, and the options with the user's answer about the preprocessing.
+
+    Raises like `add_spec`, and UnknownPreprocessing if a model would stop taking files unasked.
+    """
+    from drlctl.runtime.models.added.spec import add_spec
+
+    spec = None
+    try:
+        spec = add_spec(target, options, named)
+        missing = list_missing(spec.origins)
+        if not missing or (options.settings.preprocess or "").lower() == UNKNOWN:
+            return spec, options
+        lack = UnknownPreprocessing(
+            spec.name,
+            missing,
+            f"`--preprocess {UNKNOWN}` replaces your model with one that takes only tensors",
+        )
+    except UnknownPreprocessing as exc:
+        lack = exc
+
+    if ask is not None and (answer := ask(lack)):
+        options = replace(options, settings=replace(options.settings, preprocess=answer))
+        return add_spec(target, options, named), options
+    if spec is not None and not took_files(spec.name):
+        return spec, options
+
+    if (folder := find_folder(lack.model)) and (guess := read_guess(load_manifest(folder))):
+        hint = (
+            f"`drlctl models confirm {lack.model}` keeps the guess of an earlier drlctl,"
+            f" {format_options(guess)}"
+        )
+        raise UnknownPreprocessing(lack.model, lack.missing, hint)
+    raise lack
 
 
 def _complete_options(target: str, named: ModelOptions, reset: Sequence[str]) -> ModelOptions:
@@ -213,77 +271,87 @@ def _complete_options(target: str, named: ModelOptions, reset: Sequence[str]) ->
     return replace(merge_options(kept, named), name=name)
 
 
-def resolve_model(target: str, samples: str = "") -> str:
+def resolve_model(
+    target: str, samples: str = "", preprocess: str = "", ask: Ask | None = None
+) -> str:
     """The name of the model that a user means.
 
     An ONNX file or hub model is prepared at its first use, and again if the file changes. With
-    `samples`, it is also prepared again unless it already has these samples.
+    `samples` or `preprocess`, it is also prepared again unless it already has them.
 
     A model that `drlctl models add` has made from the same file is used with its options. Assumed
     settings are printed every time.
     Raises InvalidConfig in place of overwriting a model that was trained or compressed here, or is
     of unknown origin, and like `add_model`.
     """
+    name = choose_name(target) if is_source(target) else target
+    settings = Settings(preprocess=preprocess or None)
+    options = ModelOptions(name=name, samples=samples, settings=settings)
+    has_new_options = needs_samples(name, samples) or needs_preset(name, preprocess)
     if not is_source(target):
-        if needs_samples(target, samples):
-            _prepare(_find_source_for_samples(target), ModelOptions(name=target, samples=samples))
-        return target
+        if has_new_options:
+            source_file = _find_source_again(name, "--samples" if samples else "--preprocess")
+            _prepare(source_file, options, ask)
+        return name
 
-    name = choose_name(target)
     folder = find_folder(name)
     source = read_source(name)
     is_current = folder and source and source.fingerprint == fingerprint_source(target)
-    if not is_current or needs_samples(name, samples):
+    if not is_current or has_new_options:
         if folder and (source is None or read_addition(name) is None):
             # A file such as resnet.onnx has the same name as its model.
-            if target == name and not samples:
+            if target == name and not has_new_options:
                 return name
             raise InvalidConfig(
                 f"preparing {target} would replace your model {name!r}, which may come from another"
                 f" file or have been changed since; give {name} to use that model, or run `drlctl"
                 f" models add {target}`, perhaps with another --name"
             )
-        _prepare(target, ModelOptions(name=name, samples=samples))
+        _prepare(target, options, ask)
 
     manifest = load_manifest(ensure_model(name))
-    note(*manifest.warnings, *describe_assumptions(manifest))
+    note(
+        *manifest.warnings, *describe_assumptions(manifest), *list_preprocessing_warnings(manifest)
+    )
     return name
 
 
-def _prepare(source: str, options: ModelOptions) -> None:
+def _prepare(source: str, options: ModelOptions, ask: Ask | None) -> None:
     note(f"preparing {source} as the model {options.name}; later commands reuse it")
     with ProgressLine() as progress:
-        add_model(source, options, progress)
+        add_model(source, options, progress, ask=ask)
 
 
-def _find_source_for_samples(name: str) -> str:
+def _find_source_again(name: str, option: str) -> str:
     """The file or hub model from which a model can be prepared again. Raises InvalidConfig."""
     if name in ZOO:
-        raise InvalidConfig(f"{name} comes with its own data and variants; leave out --samples")
+        raise InvalidConfig(f"{name} comes with its own data and variants; leave out {option}")
 
     source = find_source(name)
     if not source:
         raise InvalidConfig(
-            f"--samples needs the file that {name} was added from, but it is unknown, missing or"
+            f"{option} needs the file that {name} was added from, but it is unknown, missing or"
             " has changed; give the ONNX file instead of the name, or use `drlctl models add`"
         )
     return source
 
 
-def resolve_models(targets: Iterable[str], samples: str = "") -> list[str]:
+def resolve_models(
+    targets: Iterable[str], samples: str = "", preprocess: str = "", ask: Ask | None = None
+) -> list[str]:
     """`resolve_model` for each.
 
-    It also raises InvalidConfig if two would get the same name, and for samples without exactly one
-    model.
+    It also raises InvalidConfig if two would get the same name, and for samples or a preset
+    without exactly one model.
     """
     targets = list(dict.fromkeys(targets))
-    if samples and len(targets) != 1:
+    if (samples or preprocess) and len(targets) != 1:
         raise InvalidConfig(
-            f"--samples needs exactly one model, got {', '.join(targets) or 'none'}; name the model"
-            " that the samples are for"
+            f"{'--samples' if samples else '--preprocess'} needs exactly one model, got"
+            f" {', '.join(targets) or 'none'}; name the model that it is for"
         )
 
-    names = [resolve_model(target, samples) for target in targets]
+    names = [resolve_model(target, samples, preprocess, ask) for target in targets]
     if len(set(names)) < len(names):
         raise InvalidConfig(
             f"each model needs a name of its own, got {names}; give one with `drlctl models add"
@@ -340,7 +408,7 @@ def report(directory: Path, *, measure_memory: bool = False) -> Built:
         outputs=manifest.own_outputs,
         settings=describe(manifest),
         notes=manifest.notes,
-        warnings=manifest.warnings,
+        warnings=(*manifest.warnings, *list_preprocessing_warnings(manifest)),
     )
 
 

@@ -26,6 +26,7 @@ spec:
           args:
             - init
             - $(MODEL)
+            - --preprocess=$(PREPROCESS)
             - --no-node
             - --address=$(ADDRESS)
             - --listen=tcp://0.0.0.0:30703  # tokens have this port, so it equals the nodePort

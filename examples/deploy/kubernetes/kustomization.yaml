@@ -16,3 +16,5 @@ configMapGenerator:
       - ADDRESS=192.0.2.11
       # The model of the first release, as a path in the image.
       - MODEL=/models/classifier.onnx
+      # How its images were prepared in its training. Leave it empty if the model says so itself.
+      - PREPROCESS=imagenet

@@ -2,13 +2,15 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
+from typing import Any
 
 import msgspec
 
 from drlctl.runtime.artifacts.manifest import Manifest
 from drlctl.runtime.artifacts.reading import BOXES, CLASS, LABELS, TENSORS
 from drlctl.runtime.media.images import ImageSpec
+from drlctl.runtime.models.spec.preprocessing import NEVER_GUESSED, describe_missing, list_missing
 from drlctl.runtime.models.spec.settings import ASSUMED, update_origins
 
 SHOWN_CLASSES = 3
@@ -61,6 +63,54 @@ def describe_assumptions(manifest: Manifest) -> Iterator[str]:
             " `drlctl models add`:"
         )
         yield from assumed
+
+
+def read_guess(manifest: Manifest) -> dict[str, Any]:
+    """The values that version 0.4.0 or an earlier one guessed, of those that now must be known."""
+    if not manifest.origins:
+        return {}
+    origins = update_origins(manifest.origins)
+    return {
+        name: getattr(manifest.images if hasattr(manifest.images, name) else manifest, name)
+        for name, _, _ in _describe_inputs(manifest)
+        if name in NEVER_GUESSED and origins.get(name, ASSUMED) == ASSUMED
+    }
+
+
+def describe_guess(manifest: Manifest) -> list[str]:
+    """Lines that ask the owner of a model to confirm `read_guess`; none if that is empty."""
+    guess = read_guess(manifest)
+    if not guess:
+        return []
+    return [
+        (
+            f"An earlier drlctl guessed the preprocessing of {manifest.model}:"
+            f" {format_options(guess)}. If it was trained otherwise, add it again with"
+            " --preprocess, and release it."
+        ),
+        f"If it is right: `drlctl models confirm {manifest.model}`",
+    ]
+
+
+def list_preprocessing_warnings(manifest: Manifest) -> list[str]:
+    """Lines with a warning if the model's preprocessing is missing or guessed."""
+    if missing := list_missing(manifest.origins):
+        return [f"{describe_missing(manifest.model, missing)}. Until then it takes only tensors"]
+    return describe_guess(manifest)
+
+
+def format_options(values: Mapping[str, Any]) -> str:
+    """The options of `drlctl models add` for values of the settings in NEVER_GUESSED."""
+    options = []
+    for name, value in values.items():
+        if name == "colours":
+            options.append(f"--{value}")
+        elif name == "sampling_rate_hz":
+            options.append(f"--sampling-rate {value}")
+        else:
+            numbers = value if isinstance(value, tuple) else (value,)
+            options.append(f"--{name} {','.join(f'{number:.8g}' for number in numbers)}")
+    return " ".join(options)
 
 
 Row = tuple[str, str, str]

@@ -9,7 +9,6 @@ a setting wins. `known` is the result so far, and `published` is what the model'
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
-from typing import Any
 
 import msgspec
 import numpy as np
@@ -19,30 +18,33 @@ from drlctl.runtime.artifacts.reading import BOXES, CLASS, LABELS
 from drlctl.runtime.artifacts.tensor_types import TensorType
 from drlctl.runtime.errors import InvalidConfig, InvalidDataset, InvalidModel
 from drlctl.runtime.inference.own_inputs import is_channels_last
-from drlctl.runtime.media.images import IMAGENET, MAX_MEAN_OR_STD, ImageSpec
+from drlctl.runtime.media.images import MAX_MEAN_OR_STD, ImageSpec
 from drlctl.runtime.messages import TensorSpec
 from drlctl.runtime.models.spec.options import ModelOptions
-from drlctl.runtime.models.spec.settings import ASSUMED, Settings, Source
+from drlctl.runtime.models.spec.preprocessing import PRESETS
+from drlctl.runtime.models.spec.settings import ASSUMED, Settings, Source, merge
 
 IMAGE_SIDE = 224
 OTHER_LENGTH = 64
 """Assumed lengths of the variable axes of images, and of other inputs without examples."""
 IMAGE_SETTINGS = ImageSpec.__struct_fields__
 
-_YOLO = Settings(fit="letterbox", interpolation="opencv", mean=(0.0,), std=(1.0,))
+_UNIT = PRESETS["0-1"].settings
+_LETTERBOX = Settings(fit="letterbox", interpolation="opencv")
+_YOLO = replace(_UNIT, fit="letterbox", interpolation="opencv")
 _FAMILIES = {
     "yolov5": _YOLO,
     "yolov7": _YOLO,
     "yolov8": _YOLO,
     "yolov8-rows": _YOLO,
-    "rows": _YOLO,
+    "rows": _LETTERBOX,
     "yolox": replace(_YOLO, fit="pad", colours="bgr", scale=1.0),
-    "rt-detr": Settings(mean=(0.0,), std=(1.0,)),
-    "torchvision": Settings(mean=(0.0,), std=(1.0,)),
+    "torchvision": _UNIT,
 }
-"""Layout of boxes -> the usual preprocessing of such detectors.
+"""Layout of boxes -> the preprocessing that it implies.
 
-Source: the example programs of their makers.
+Source: the example programs of the makers. A layout implies no values if detectors with different
+ones share it, as RT-DETR and RF-DETR do.
 """
 
 
@@ -193,45 +195,70 @@ def infer_pixels_input(
     return TensorSpec(shape=pixels_shape, dtype="uint8"), bool(height and width)
 
 
-def assume_preprocessing(known: Settings, channels: int) -> list[Source]:
-    """The default preprocessing for settings that no source gives.
+def imply_preprocessing(known: Settings) -> list[Source]:
+    """The preprocessing that follows from the known mean and std, and from the layout of boxes."""
+    # 0 and 1 are the same in both ranges.
+    telling = {abs(number) for number in (known.mean or ()) + (known.std or ())} - {0, 1}
+    sources = []
+    if telling:
+        scale = 1.0 if max(telling) > MAX_MEAN_OR_STD else 1 / 255
+        sources.append(Source("mean and std", Settings(scale=scale)))
+    if known.prediction_type == BOXES and known.boxes in _FAMILIES:
+        sources.append(Source("the layout", _FAMILIES[known.boxes]))
+    return sources
+
+
+def find_missing(sources: Sequence[Source], own: TensorType, channels: int) -> list[str]:
+    """The settings that a network with this input needs for images, and that are not known."""
+    known, _ = merge([source for source in sources if source.origin != ASSUMED])
+    needed = ["colours"] if channels > 1 else []
+    if own.dtype != "uint8":
+        needed += ["scale", "mean", "std"]
+    return [name for name in needed if getattr(known, name) is None]
+
+
+def assume_framing(known: Settings) -> Source:
+    """The default way to give an image the input's size. Its other settings change no values.
 
     Only a classifier's or an embedding's images are cropped.
     """
-    if known.prediction_type == BOXES:
-        family = _FAMILIES.get(known.boxes or "", Settings())
-    else:
-        family = Settings()
-
-    usual = ImageSpec()
-    # For levels of 0..255, as in Caffe and OpenMMLab.
-    if max((known.mean or ()) + (known.std or ()), default=0) > MAX_MEAN_OR_STD:
-        usual = ImageSpec(scale=1.0)
-    elif channels == 3 and known.scale in (None, IMAGENET.scale):
-        usual = IMAGENET
-
-    order = -1 if known.colours == "bgr" else 1  # the usual mean and std are in RGB order
     fit = "crop" if known.prediction_type in (CLASS, LABELS, "embedding") else "stretch"
-    values = Settings(**msgspec.structs.asdict(usual))
-    values = replace(values, fit=fit, mean=usual.mean[::order], std=usual.std[::order])
-
-    # So the habits of a detector's family win over the general defaults.
-    return [Source(ASSUMED, family), Source(ASSUMED, values)]
+    return Source(ASSUMED, replace(Settings(**msgspec.structs.asdict(ImageSpec())), fit=fit))
 
 
-def adapt_preprocessing(published: Settings, known: Settings) -> Source:
+def adapt_preprocessing(published: Sequence[Source], known: Settings) -> list[Source]:
     """The published settings that change if the size or the colour order differs from the maker's.
 
     They override the maker's.
     """
-    changes: dict[str, Any] = {}
-    if published.size and published.resize and known.size and known.size != published.size:
-        changes["resize"] = round(published.resize * min(known.size) / min(published.size))
-    if known.colours and known.colours != (published.colours or "rgb"):
-        changes |= {
-            name: values[::-1] for name in ("mean", "std") if (values := getattr(published, name))
-        }
-    return Source(ASSUMED, Settings(**changes))
+    makers, origins = merge(published)
+    sources = []
+    if makers.size and makers.resize and known.size and known.size != makers.size:
+        resize = round(makers.resize * min(known.size) / min(makers.size))
+        sources.append(Source(ASSUMED, Settings(resize=resize)))
+    if known.colours and known.colours != (makers.colours or "rgb"):
+        sources += [
+            Source(origins[name], replace(Settings(), **{name: values[::-1]}))
+            for name in ("mean", "std")
+            if (values := getattr(makers, name))
+        ]
+    return sources
+
+
+def check_preset_fits(preset: Source, own: TensorType, channels: int) -> None:
+    """Raise InvalidConfig if a network with this input cannot get the values of a preset."""
+    settings = preset.settings
+    if settings.scale is None:
+        return
+    if own.dtype == "uint8" and preset.origin != "0-255":
+        raise InvalidConfig(
+            f"--preprocess {preset.origin} needs an input of floats, got {own}; give 0-255"
+        )
+    if channels == 1 and len(settings.mean or ()) > 1:
+        raise InvalidConfig(
+            f"--preprocess {preset.origin} needs colour images, got the input {own}; give 0-1,"
+            " 0-255 or inception, or give --mean and --std to `drlctl models add`"
+        )
 
 
 def make_image_spec(settings: Settings, own: TensorType, channels: int) -> ImageSpec:

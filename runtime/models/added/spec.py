@@ -7,8 +7,8 @@ It draws on the options, on what the network's maker has published, and on one r
     2. Find the user's examples: images, sounds, texts or arrays.
     3. Work out the network's inputs, and the shapes of a typical request (inputs.py).
     4. Run the network once, and work out what its outputs mean (meaning.py).
-    5. Complete the preprocessing of images, refuse options without an effect, and choose the
-       variants.
+    5. Complete the preprocessing of images. If a part is unknown, the model takes only tensors.
+    6. Refuse options without an effect, and choose the variants.
 
 Settings travel as lists of `Source`, in which the first source with a value wins. An ONNX file
 needs no torch. A network's own inputs are the tensors that it takes itself. A request may differ
@@ -39,16 +39,20 @@ from drlctl.runtime.inference.own_inputs import OwnInputs
 from drlctl.runtime.media.images import ImageSpec, find_images
 from drlctl.runtime.messages import TensorSpec
 from drlctl.runtime.models.added import hub, texts
+from drlctl.runtime.models.added.description import format_options
 from drlctl.runtime.models.added.imported_files import apply_options, import_file
 from drlctl.runtime.models.added.inputs import (
     IMAGE_SETTINGS,
     IMAGE_SIDE,
     OTHER_LENGTH,
     adapt_preprocessing,
-    assume_preprocessing,
+    assume_framing,
     can_take_images,
     can_take_sounds,
+    check_preset_fits,
+    find_missing,
     has_three_channels,
+    imply_preprocessing,
     infer_module_inputs,
     infer_pixels_input,
     infer_typical_inputs,
@@ -78,6 +82,7 @@ from drlctl.runtime.models.graph.pooling import EMBEDDING, STEPS, append_pooling
 from drlctl.runtime.models.graph.untouched import read_map_keys, wrap_onnx_model
 from drlctl.runtime.models.spec.formats import IS_GENERATIVE
 from drlctl.runtime.models.spec.options import ModelOptions, name_option
+from drlctl.runtime.models.spec.preprocessing import MISSING, UnknownPreprocessing, read_preset
 from drlctl.runtime.models.spec.settings import ASSUMED, OPTION, Settings, Source, merge
 from drlctl.runtime.models.spec.zoo import IMAGES, SMALL_BATCH, ZOO, ModelSpec
 from drlctl.runtime.transport.codecs.payload import check_fits
@@ -157,11 +162,13 @@ def add_spec(target: str, options: ModelOptions, named: ModelOptions | None = No
     Raises:
         InvalidModel: The network cannot be used.
         InvalidDataset: The data cannot be used.
-        InvalidConfig: The options are invalid.
+        InvalidConfig: The options are invalid. It is an UnknownPreprocessing if the data or the
+            options are for files, and their preprocessing is not known.
     """
     if sum(map(bool, (options.data, options.samples, options.example))) > 1:
         raise InvalidConfig("--data, --samples and --example exclude each other; give one of them")
 
+    read_preset(options.settings)  # only as an early check
     network = _find_network(target, options)
     if network.model is None:
         # Fails early without torch.
@@ -182,29 +189,75 @@ def add_spec(target: str, options: ModelOptions, named: ModelOptions | None = No
 
     spec, sources = _add_meaning(spec, network, data, options, of_inputs=sources, example=example)
     settings, origins = merge(sources)
-    if spec.images is not None:
-        channels = spec.input.shape[1]
-        adapted = adapt_preprocessing(merge(network.published)[0], settings)
-        settings, origins = merge(
-            [
-                Source(OPTION, options.settings),
-                adapted,
-                *sources,
-                *assume_preprocessing(settings, channels),
-            ]
-        )
-        spec = replace(spec, images=make_image_spec(settings, spec.own_inputs[0], channels))
-
     spec = replace(
         spec,
         prediction_type=settings.prediction_type,
         classes=settings.classes or (),
         origins=origins,
     )
+    if spec.images is not None:
+        spec = _add_preprocessing(spec, sources, network, data, options)
     _check_all_used(spec, named or options)
     if options.variants:
         return spec
     return _add_variants(spec, network)
+
+
+def _add_preprocessing(
+    spec: ModelSpec, sources: list[Source], network: _Network, data: _Data, options: ModelOptions
+) -> ModelSpec:
+    """The specification with the preprocessing of its images, or for tensors if that is unknown."""
+    own, channels = spec.own_inputs[0], spec.input.shape[1]
+    preset = read_preset(options.settings)
+    check_preset_fits(preset, own, channels)
+
+    given = [Source(OPTION, options.settings), preset]
+    known, _ = merge([*given, *sources])
+    adapted = adapt_preprocessing(network.published, known)
+    certain = [source for source in (*given, *adapted, *sources) if source.origin != ASSUMED]
+    implied = imply_preprocessing(
+        replace(merge(certain)[0], prediction_type=known.prediction_type, boxes=known.boxes)
+    )
+    missing = find_missing([*certain, *implied], own, channels)
+    if missing and _wants_images(data, options):
+        raise UnknownPreprocessing(spec.name, missing, _describe_published(network, missing))
+    if missing:
+        return _take_only_tensors(spec, missing)
+
+    settings, origins = merge(
+        [*given, *adapted, *certain, *implied, *sources, assume_framing(known)]
+    )
+    images = make_image_spec(settings, own, channels)
+    # The size and the meaning were settled earlier, and keep their origins.
+    origins = spec.origins | {name: origins[name] for name in IMAGE_SETTINGS}
+    return replace(spec, images=images, origins=origins)
+
+
+def _describe_published(network: _Network, missing: Sequence[str]) -> str:
+    """What the configuration of an unknown image processor says about these settings."""
+    published, _ = merge(network.published)
+    values = {name: value for name in missing if (value := getattr(published, name))}
+    if not values:
+        return ""
+    return f"if its image processor has no steps of its own, they are {format_options(values)}"
+
+
+def _take_only_tensors(spec: ModelSpec, missing: Sequence[str]) -> ModelSpec:
+    """The specification of a network for images whose requests are its own input."""
+    (tensor,) = OwnInputs(spec).convert([np.zeros(spec.input.shape, np.uint8)])
+    spec = replace(
+        spec,
+        input=make_tensor_spec(tensor),
+        images=None,
+        scale_pixels=False,
+        origins=spec.origins | dict.fromkeys(missing, MISSING),
+    )
+    if spec.prediction_type != BOXES:
+        return spec
+
+    # Objects have their corners in an image.
+    reading = Reading(outputs=tuple(range(len(spec.own_outputs))))
+    return replace(spec, prediction_type=TENSORS, reading=reading, classes=())
 
 
 def _add_implied_options(target: str, options: ModelOptions) -> ModelOptions:
@@ -220,6 +273,12 @@ def _check_all_used(spec: ModelSpec, options: ModelOptions) -> None:
     """Raise InvalidConfig for an option that has no effect on this model."""
     images = spec.images or ImageSpec()
     own = spec.own_inputs[0]
+    if read_preset(options.settings).settings != Settings() and not spec.takes_files:
+        raise InvalidConfig(
+            f"--preprocess {options.settings.preprocess} has no effect on the input {own}; leave it"
+            " out"
+        )
+
     # What a model needs, in words -> (the settings that need it, whether this model has it)
     needs = {
         "a sound as input": (("sampling_rate_hz", "standardise"), spec.sampling_rate_hz > 0),
@@ -437,10 +496,10 @@ def _add_tokenizer(spec: ModelSpec, model: texts.TextModel) -> ModelSpec:
 
 def _add_inputs(spec: ModelSpec, network: _Network, data: _Data, options: ModelOptions) -> _Inputs:
     """The specification with its inputs, which are arrays, images, sounds or other tensors."""
-    known, _ = merge([Source(OPTION, options.settings), *network.published])
-    # The user's data or options demand images. Published settings only suggest them, and count if
-    # there are no data.
-    wants_images = data.has_images or _sets_any(options.settings, (*IMAGE_SETTINGS, "boxes"))
+    preset = read_preset(options.settings)
+    known, _ = merge([Source(OPTION, options.settings), preset, *network.published])
+    # Published settings only suggest images, and count if there are no data.
+    wants_images = _wants_images(data, options)
     if wants_images and (data.arrays or data.sounds):
         raise InvalidConfig(
             f"options for images have no effect on {data.source}; give images as data, or leave"
@@ -458,7 +517,16 @@ def _add_inputs(spec: ModelSpec, network: _Network, data: _Data, options: ModelO
         may_take_images |= has_three_channels(spec.own_inputs[0])
     if wants_images or (may_take_images and can_take_images(spec.own_inputs)):
         return _adapt_to_images(spec, known, options)
-    return _adapt_to_sounds_or_tensors(spec, known, data.sounds, options)
+
+    inputs = _adapt_to_sounds_or_tensors(spec, known, data.sounds, options)
+    return inputs._replace(sources=[*inputs.sources, Source(OPTION, options.settings), preset])
+
+
+def _wants_images(data: _Data, options: ModelOptions) -> bool:
+    """Whether the user's data or options demand that the model takes images."""
+    given, _ = merge([Source(OPTION, options.settings), read_preset(options.settings)])
+    is_detector = given.prediction_type == BOXES and not data.source
+    return data.has_images or is_detector or _sets_any(given, (*IMAGE_SETTINGS, "boxes"))
 
 
 def _adapt_to_arrays(spec: ModelSpec, arrays: Arrays, file: Path, options: ModelOptions) -> _Inputs:
@@ -492,8 +560,11 @@ def _adapt_to_images(spec: ModelSpec, known: Settings, options: ModelOptions) ->
 def _adapt_to_sounds_or_tensors(
     spec: ModelSpec, known: Settings, sounds: list[Path], options: ModelOptions
 ) -> _Inputs:
-    rate_hz = known.sampling_rate_hz or (read_rate_hz(sounds[0]) if sounds else 0)
+    rate_hz = known.sampling_rate_hz
     inputs = infer_typical_inputs(spec.own_inputs, options, rate_hz or OTHER_LENGTH)
+    if sounds and not rate_hz and can_take_sounds(inputs):
+        hint = f"{sounds[0].name} has {read_rate_hz(sounds[0]) / 1e3:g}kHz"
+        raise UnknownPreprocessing(spec.name, ["sampling_rate_hz"], hint)
     if rate_hz and can_take_sounds(inputs):
         if options.shape:
             origin = OPTION

@@ -47,6 +47,7 @@ from drlctl.runtime.inference.deviation import TOLERANCE, Tensors, measure_devia
 from drlctl.runtime.inference.own_inputs import OwnInputs
 from drlctl.runtime.media.images import ImageSpec, is_image
 from drlctl.runtime.models.building.adapted_variants import lower_resolution
+from drlctl.runtime.models.building.blindness import check_not_blind
 from drlctl.runtime.models.building.checked_variants import EXACT, CheckedVariants, attach_variants
 from drlctl.runtime.models.building.comparison import HALF_TOLERANCE, Case
 from drlctl.runtime.models.building.fitted_exits import MAX_FITTED, ExitFitter
@@ -124,9 +125,14 @@ def write_model(
     A user's network is offloaded as a whole if it cannot be cut, and lacks the variants that fail.
     The manifest's notes say why.
     Raises InvalidModel if a graph answers differently from the untouched model, and for other
-    networks if cuts or variants fail.
+    networks if cuts or variants fail. Raises InvalidConfig for a blind model.
     """
     manifest = _describe(spec, original, classes, splits)
+    # A network that was trained here has learned on its preprocessing.
+    if spec.is_untouched and spec.takes_files and spec.dataset and not spec.fitted_classes:
+        size = (spec.input.shape[-2], spec.input.shape[-1]) if spec.images else (0, 0)
+        check_not_blind(manifest, original.answer, list(splits.values()), size)
+
     progress("cutting, and comparing with the original model", 0.0)
     variants = _prepare_variants(spec, original, manifest, splits[SPLITS[0]], directory)
     graph = _add_exact(spec, original, variants, splits["train"].inputs(0))

@@ -22,6 +22,8 @@ class Settings(msgspec.Struct, frozen=True, kw_only=True):
     values.
     """
 
+    preprocess: str | None = None
+    """A preset that stands for other settings (preprocessing.py). Only the user gives one."""
     size: tuple[int, int] | None = None
     """Height and width of the images that the network gets; for sounds 1 and their length."""
     fit: str | None = None

@@ -209,6 +209,11 @@ class ModelSpec(msgspec.Struct, frozen=True, kw_only=True):
     """The content hash of the user's ONNX file (runtime/artifacts/source.py)."""
 
     @property
+    def takes_files(self) -> bool:
+        """Whether it has a preprocessing for images or sounds."""
+        return self.images is not None or self.sampling_rate_hz > 0
+
+    @property
     def inputs(self) -> dict[str, TensorSpec]:
         """All inputs by name."""
         return {self.input_name or "input": self.input, **self.further_inputs}

@@ -118,7 +118,9 @@ def test_the_background_is_no_object_and_probabilities_stay(
     signature = "(float[1,3,16,16] x) => (float[1,2,2] scores, float[1,2,4] boxes)"
     write(tmp_path, f"{signature} {{ {body} }}", w=np.zeros((3, 1), np.float32), **weights)
     Image.new("RGB", (200, 100)).save(tmp_path / "wide.png")
-    with served(run_here, tmp_path, "--samples", paint(tmp_path, red="red")) as (
+    with served(
+        run_here, tmp_path, "--preprocess", "imagenet", "--samples", paint(tmp_path, red="red")
+    ) as (
         client,
         decisions,
         _,
@@ -192,12 +194,21 @@ def test_add_and_show_print_what_is_assumed(tmp_path: Path, run_here: RunHere) -
     )
     (tmp_path / "names.txt").write_text("\ufeffred\n\nblue\n\n", encoding="utf-8")
     added = run_here(
-        "models", "add", "net.onnx", "--bgr", "--classes", "names.txt", cwd=tmp_path
+        "models",
+        "add",
+        "net.onnx",
+        "--preprocess",
+        "imagenet",
+        "--bgr",
+        "--classes",
+        "names.txt",
+        cwd=tmp_path,
     ).stdout
     for text in (added, run_here("models", "show", "net", cwd=tmp_path).stdout):
         lines = [" ".join(line.split()) for line in text.splitlines()]
         assert {
-            "--mean assumed 0.406,0.456,0.485",
+            "--fit assumed crop: only the centre is kept",
+            "--mean imagenet 0.406,0.456,0.485",
             "--rgb, --bgr option bgr",
             "--classes option red | 1 | blue",
         } <= set(lines)

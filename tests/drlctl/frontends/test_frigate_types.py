@@ -42,6 +42,9 @@ TYPES = {
     "rt-detr": "rfdetr",
 }
 
+PRESETS = {"yolo-nas": "0-255", "rt-detr": "0-1"}
+"""Layout -> the preset that docs/deploy/frigate.md names for it."""
+
 
 def draw_outputs(layout: str, seed: int) -> dict[str, np.ndarray]:
     """Many boxes that overlap, some of them partly beyond the frame."""
@@ -126,7 +129,10 @@ def test_an_added_and_a_received_model_give_frigates_rows(
     expected = json.loads(ROWS.read_bytes())[layout]
     file = write_detector(tmp_path, layout)
     folder = build_spec(
-        add_spec(str(file), ModelOptions(settings=Settings(boxes=layout))), tmp_path
+        add_spec(
+            str(file), ModelOptions(settings=Settings(boxes=layout, preprocess=PRESETS.get(layout)))
+        ),
+        tmp_path,
     )
     with (
         serving(node_config("device", folder)) as device,

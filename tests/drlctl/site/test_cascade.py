@@ -26,7 +26,7 @@ def test_a_cascade_keeps_its_target(
     monkeypatch.setenv("DRLCTL_MODELS", str(tmp_path / "models"))
     monkeypatch.setitem(ENVIRONMENT, "DRLCTL_MODELS", str(tmp_path / "models"))
     file = write_classifier(tmp_path)
-    options = ("--samples", "samples", "--variants", "fp32,fp32-32", "--mean", "0", "--std", "1")
+    options = ("--samples", "samples", "--variants", "fp32,fp32-32", "--preprocess", "0-1")
     added = run_here("models", "add", str(file), *options, cwd=tmp_path)
     assert added.returncode == 0, added.stderr
     http = f"127.0.0.1:{find_free_port()}"

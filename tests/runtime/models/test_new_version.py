@@ -32,7 +32,7 @@ from drlctl.runtime.models.spec.zoo import ModelSpec
 COLOURS = {"blue": (20, 30, 200), "green": (20, 190, 40), "red": (210, 30, 30)}
 FACTORY = f"{__name__}:Colours"
 SHAPE = (1, 3, 8, 8)
-PLAIN = Settings(mean=(0.0, 0.0, 0.0), std=(1.0, 1.0, 1.0))
+PLAIN = Settings(colours="rgb", scale=1 / 255, mean=(0.0, 0.0, 0.0), std=(1.0, 1.0, 1.0))
 
 
 class Colours(nn.Module):

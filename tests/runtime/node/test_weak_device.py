@@ -26,6 +26,7 @@ from drlctl.runtime.models.added.spec import add_spec
 from drlctl.runtime.models.build import build_spec
 from drlctl.runtime.models.building import builder
 from drlctl.runtime.models.spec.options import ModelOptions
+from drlctl.runtime.models.spec.settings import Settings
 from drlctl.runtime.node.config import NodeConfig
 from drlctl.runtime.node.workers.memory_plan import plan_memory
 from drlctl.runtime.node.workers.provision import Provision
@@ -164,7 +165,11 @@ def test_compact_resolutions_share_the_sessions_of_their_stages(
     monkeypatch.setattr(
         builder, "_drop_useless_resolutions", lambda _spec, manifest, _variants: manifest
     )
-    options = ModelOptions(samples=paint(tmp_path, red="red"), variants=variants)
+    options = ModelOptions(
+        samples=paint(tmp_path, red="red"),
+        variants=variants,
+        settings=Settings(preprocess="imagenet"),
+    )
     folder = build_spec(add_spec(str(write(tmp_path, graph, **weights)), options), tmp_path)
     usual = Engine(folder)
     usual.preload("device")

@@ -73,7 +73,7 @@ def shops(tmp_path_factory: pytest.TempPathFactory) -> Iterator[dict[str, Path]]
     folder = tmp_path_factory.mktemp("shops")
     with pytest.MonkeyPatch.context() as patch:
         patch.setenv("DRLCTL_MODELS", str(folder / "models"))
-        settings = Settings(mean=MEAN, std=STD, classes=("a", "b", "blue", "d", "e"))
+        settings = Settings(colours="rgb", mean=MEAN, std=STD, classes=("a", "b", "blue", "d", "e"))
         build_own(
             add_spec(FACTORY, ModelOptions(name="shades", shape=(1, 3, 8, 8), settings=settings))
         )

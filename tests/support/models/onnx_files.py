@@ -23,7 +23,7 @@ COLOURS = (
     "  pooled = GlobalAveragePool(active)  rgb = Flatten(pooled)"
 )
 """The mean of each channel of the image `x`, as `rgb` [N, 3]."""
-PLAIN = {"mean": (0.0,), "std": (1.0,)}
+PLAIN = {"preprocess": "0-1"}
 """Settings for values in 0..1."""
 
 

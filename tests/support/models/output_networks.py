@@ -10,6 +10,7 @@ from PIL import Image
 from torch import nn
 
 from drlctl.runtime.models.spec.options import ModelOptions
+from drlctl.runtime.models.spec.settings import Settings
 
 
 class Backbone(nn.Module):
@@ -75,4 +76,9 @@ def unlabelled_images(folder: Path, num_images: int = 24) -> ModelOptions:
     for number in range(num_images):
         pixels = np.uint8(rng.integers(0, 256, (4, 4, 3))).repeat(16, axis=0).repeat(16, axis=1)
         Image.fromarray(pixels).save(folder / f"{number}.png")
-    return ModelOptions(samples=str(folder), shape=(1, 3, 64, 64), variants=("fp32", "int8"))
+    return ModelOptions(
+        samples=str(folder),
+        settings=Settings(preprocess="imagenet"),
+        shape=(1, 3, 64, 64),
+        variants=("fp32", "int8"),
+    )

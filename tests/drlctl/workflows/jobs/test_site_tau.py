@@ -51,7 +51,7 @@ DESCRIPTION = (
 def device(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[str]:
     """The address of the device of a site in tmp_path/site, which serves `shades`."""
     monkeypatch.setenv("DRLCTL_MODELS", str(tmp_path / "models"))
-    settings = Settings(mean=MEAN, std=STD, classes=(*COLOURS, "d", "e"))
+    settings = Settings(colours="rgb", mean=MEAN, std=STD, classes=(*COLOURS, "d", "e"))
     model = build_own(
         add_spec(FACTORY, ModelOptions(name="shades", shape=(1, 3, 8, 8), settings=settings))
     )

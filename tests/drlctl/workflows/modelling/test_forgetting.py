@@ -56,7 +56,7 @@ def add_photos() -> list[bytes]:
     for number, pixels in enumerate(np.random.default_rng(0).integers(0, 255, (12, 32, 32, 3))):
         Image.fromarray(pixels.astype(np.uint8)).save(f"patients/{number}.jpg", exif=exif)
 
-    drlctl.add_model("net.onnx", samples="patients")
+    drlctl.add_model("net.onnx", samples="patients", preprocess="imagenet")
     return [file.read_bytes()[-100:] for file in Path("patients").iterdir()]
 
 

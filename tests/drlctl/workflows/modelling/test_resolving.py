@@ -51,8 +51,8 @@ def test_a_file_is_prepared_once_and_again_when_any_part_changes(
     write(tmp_path, IMAGES, order=EYE)
     folders = [prepare()]
     assert prepare() == folders[0]
-    assert capsys.readouterr().err.count("0.485,0.456,0.406") == 2, (
-        "the assumed mean is stated every time"
+    assert capsys.readouterr().err.count("net takes no images") == 2, (
+        "what is missing is stated every time"
     )
     assert list(load_manifest(folders[0]).variants) == ["fp32"]
     for order in (EYE, EYE[::-1]):
@@ -83,7 +83,7 @@ def test_the_options_of_an_added_file_are_used_and_never_lost(
     tmp_path: Path, run_here: RunHere
 ) -> None:
     write(tmp_path, IMAGES, order=EYE)
-    run_here("models", "add", "net.onnx", "--bgr", cwd=tmp_path)
+    run_here("models", "add", "net.onnx", "--preprocess", "caffe", cwd=tmp_path)
     assert load_manifest(prepare()).images.colours == "bgr"
     write(tmp_path, IMAGES, order=EYE[::-1])
     assert load_manifest(prepare()).images.colours == "bgr"
@@ -119,7 +119,7 @@ def test_adding_a_model_again_changes_only_what_is_named(
     assert add("--rgb").images.colours == "rgb"
 
     run_here("models", "remove", "net", cwd=tmp_path)
-    assert add().images.fit == "crop"
+    assert add().images is None
 
 
 def test_two_files_of_one_name_never_replace_each_other(tmp_path: Path) -> None:
@@ -147,9 +147,9 @@ def test_a_copy_that_is_retrained_does_not_replace_the_original(tmp_path: Path) 
 def test_an_empty_option_forgets_the_remembered_one(tmp_path: Path, run_here: RunHere) -> None:
     images = Path(paint(tmp_path, blue="blue", red="red"))
     file = write(tmp_path, IMAGES, order=EYE)
-    drlctl.add_model(file, samples=images, variants=["fp32"])
+    drlctl.add_model(file, samples=images, variants=["fp32"], preprocess="imagenet")
     done = run_here("models", "add", str(file), "--samples", "", cwd=tmp_path)
-    assert "keeps its earlier --variants;" in done.stderr
+    assert "keeps its earlier --preprocess, --variants;" in done.stderr
 
 
 @pytest.mark.parametrize(
@@ -168,7 +168,9 @@ def test_a_run_says_when_its_accuracy_is_only_agreement(
     *, has_images: bool, tmp_path: Path
 ) -> None:
     images = paint(tmp_path, blue="blue", red="red") if has_images else ""
-    name = drlctl.add_model(write(tmp_path, IMAGES, order=EYE), samples=images, variants=["fp32"])
+    name = drlctl.add_model(
+        write(tmp_path, IMAGES, order=EYE), samples=images, variants=["fp32"], preprocess="imagenet"
+    )
     for model in (name, "digits-cnn"):
         scenario = load_scenario("calm").replace_model(model)
         info = create_run(tmp_path, scenario, seeds=[1, 2, 3]).load_info()
@@ -193,7 +195,8 @@ def test_a_decoder_is_refused(tmp_path: Path) -> None:
     ids=["jpeg", "json"],
 )
 def test_the_curl_line_of_up_works(graph: str, host: str, field: str, tmp_path: Path) -> None:
-    with up(tmp_path, write(tmp_path, graph, order=EYE), "--http", f"{host}:0") as running:
+    preset = "--preprocess=" + ("imagenet" if graph == IMAGES else "")
+    with up(tmp_path, write(tmp_path, graph, order=EYE), preset, "--http", f"{host}:0") as running:
         assert json.loads(
             subprocess.check_output(f"{running.ready['curl']} --noproxy '*'", shell=True)
         )[field]
@@ -226,7 +229,7 @@ def test_python_adds_and_serves_a_model_and_a_folder_is_inferred(
     with pytest.raises(InvalidConfig, match="did you mean 'samples'"):
         drlctl.add_model(file, sample=Path(folder))
 
-    assert drlctl.add_model(file, classes=["red", "green", "blue"]) == "net"
+    assert drlctl.add_model(file, classes=["red", "green", "blue"], preprocess="imagenet") == "net"
     with use_home(tmp_path), drlctl.up(file, settings=["workload.deadline_s=20s"]) as client:
         predictions = client.infer_batch(folder)
         Path(folder, "0.png").write_text("damaged")

@@ -100,7 +100,7 @@ def weights(tmp_path: Path) -> str:
 
 def options(images: Path, **changes: object) -> ModelOptions:
     """Options for the labelled images."""
-    settings = {"mean": MEAN, "std": STD} | {
+    settings = {"colours": "rgb", "mean": MEAN, "std": STD} | {
         name: changes.pop(name) for name in Settings.__struct_fields__ if name in changes
     }
     return ModelOptions(

@@ -81,6 +81,7 @@ def test_names_in_the_metadata_beat_the_order_of_folders(tmp_path: Path) -> None
     manifest = add(
         write_colours(tmp_path, names=NAMES),
         data=paint(tmp_path, blue="blue", green="lime", red="red"),
+        **PLAIN,
     ).manifest
     assert manifest.classes == ("red", "green", "blue")
     assert manifest.variants["fp32"].accuracy["test"] == (1,)
@@ -89,7 +90,7 @@ def test_names_in_the_metadata_beat_the_order_of_folders(tmp_path: Path) -> None
 def test_data_with_other_names_than_the_files_are_refused(tmp_path: Path) -> None:
     file = write_colours(tmp_path, names=NAMES)
     with pytest.raises(InvalidDataset, match="--classes"):
-        add(file, data=paint(tmp_path, blau="blue", gruen="lime", rot="red"))
+        add(file, data=paint(tmp_path, blau="blue", gruen="lime", rot="red"), **PLAIN)
     with pytest.raises(InvalidDataset, match="differ from the network's own"):
         add(
             file,
@@ -104,30 +105,32 @@ def test_data_with_other_names_than_the_files_are_refused(tmp_path: Path) -> Non
     ("options", "seen"),
     [
         ({"mean": (120.0,), "std": (60.0,)}, [2.25, -2, -2]),
-        ({"mean": (120.0,)}, [135, -120, -120]),
-        ({"std": (255.0,)}, [1, 0, 0]),
+        ({"mean": (120.0,), "std": (1.0,)}, [135, -120, -120]),
+        ({"mean": (0.0,), "std": (255.0,)}, [1, 0, 0]),
     ],
 )
 def test_numbers_for_levels_of_0_to_255_are_understood(
     options: dict[str, Any], seen: list[float], tmp_path: Path
 ) -> None:
     np.testing.assert_allclose(
-        predictions(add(write_colours(tmp_path), **options), [RED])[0][0], [seen], rtol=1e-5
+        predictions(add(write_colours(tmp_path), colours="rgb", **options), [RED])[0][0],
+        [seen],
+        rtol=1e-5,
     )
 
 
 @pytest.mark.parametrize(
     "options",
     [
-        {"mean": (120.0,), "scale": 1 / 255},
+        {"mean": (120.0,), "std": (1.0,), "scale": 1 / 255},
         {"mean": (120.0,), "std": (0.2,)},
         {"mean": (0.5,), "std": (60.0,)},
-        {"mean": (0.5,), "scale": 1.0},
+        {"mean": (0.5,), "std": (1.0,), "scale": 1.0},
     ],
 )
 def test_numbers_for_different_ranges_are_refused(options: dict[str, Any], tmp_path: Path) -> None:
     with pytest.raises(InvalidConfig, match="do not fit values of 0 to"):
-        add(write_colours(tmp_path), **options)
+        add(write_colours(tmp_path), colours="rgb", **options)
 
 
 @pytest.mark.slow
@@ -173,9 +176,9 @@ def test_without_labels_only_a_sigmoid_makes_one_number_a_class(
     last: str, prediction_type: str, tmp_path: Path
 ) -> None:
     assert (
-        add_spec(
-            str(write_redness(tmp_path, last)), ModelOptions(samples=paint(tmp_path, red="red"))
-        ).prediction_type
+        add(
+            write_redness(tmp_path, last), samples=paint(tmp_path, red="red"), **PLAIN
+        ).manifest.prediction_type
         == prediction_type
     )
 

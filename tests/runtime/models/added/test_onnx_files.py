@@ -102,6 +102,7 @@ def test_the_files_own_inputs_stay_accepted(shape: str, tmp_path: Path) -> None:
     engine = add(
         file,
         samples=paint(tmp_path, red="red"),
+        preprocess="imagenet",
         shape=(1, 3, 16, 16),
         variants=("fp32", "int8", "fp16"),
     )
@@ -398,8 +399,7 @@ def test_variants_are_measured_against_the_untouched_file(
     )
     options = {
         "samples": paint(tmp_path, red="red"),
-        "mean": (0.0,),
-        "std": (1.0,),
+        "preprocess": "0-1",
         "prediction_type": "tensors",
     }
     manifest = add(file, variants=("fp32", "int8", "fp16"), **options).manifest

@@ -53,6 +53,7 @@ def test_answers_of_every_kind_have_a_quality(
     tmp_path: Path,
 ) -> None:
     """The fp32 network agrees with the untouched one, int8 mostly, and the references are small."""
+    settings = msgspec.structs.replace(settings, preprocess="imagenet")
     spec = add_spec(f"{NETWORKS}:{factory}", msgspec.structs.replace(options, settings=settings))
     directory = build_spec(spec, tmp_path)
     manifest, labels = load_manifest(directory), load_examples(directory, "test").labels
@@ -100,7 +101,8 @@ def test_a_kind_that_does_not_fit_is_refused(
             add_spec(
                 f"{NETWORKS}:{factory}",
                 msgspec.structs.replace(
-                    options, settings=Settings(prediction_type=prediction_type)
+                    options,
+                    settings=Settings(preprocess="imagenet", prediction_type=prediction_type),
                 ),
             ),
             tmp_path,

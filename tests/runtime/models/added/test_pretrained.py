@@ -44,6 +44,7 @@ def test_int8_is_within_one_point_of_fp32(tmp_path: Path) -> None:
     from benchmarks.models.int8_accuracy import run
     from drlctl.runtime.models.added.spec import add_spec
     from drlctl.runtime.models.spec.options import ModelOptions
+    from drlctl.runtime.models.spec.settings import Settings
 
     with tarfile.open(
         Path(os.environ["DRLCTL_DATA"]) / "images" / "grocery" / "grocery.tar"
@@ -51,7 +52,10 @@ def test_int8_is_within_one_point_of_fp32(tmp_path: Path) -> None:
         # Debian 12's Python 3.11.2 has no filters.
         archive.extraction_filter = getattr(tarfile, "data_filter", None)
         archive.extractall(tmp_path / "grocery")
-    spec = add_spec(f"{__name__}:lite0", ModelOptions(samples=str(tmp_path / "grocery")))
+    spec = add_spec(
+        f"{__name__}:lite0",
+        ModelOptions(samples=str(tmp_path / "grocery"), settings=Settings(preprocess="imagenet")),
+    )
     assert load_manifest(build_spec(spec, tmp_path)).variants["int8"].accuracy["test"][-1] >= 0.92
     found = run(spec, tmp_path / "grocery", cache=tmp_path)
     assert found["int8"] >= found["fp32"] - 0.01

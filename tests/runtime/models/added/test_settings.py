@@ -58,22 +58,26 @@ def settings(engine: Engine) -> dict[str, tuple[str, str]]:
 @pytest.mark.parametrize(
     ("options", "seen"),
     [
-        ({}, [(1 - 0.485) / 0.229, -0.456 / 0.224, -0.406 / 0.225]),
         ({"mean": (0.5,)}, [0.5 / 0.229, -0.5 / 0.224, -0.5 / 0.225]),
         ({"std": (1.0,)}, [1 - 0.485, -0.456, -0.406]),
         ({"colours": "bgr"}, [-0.406 / 0.225, -0.456 / 0.224, (1 - 0.485) / 0.229]),
-        ({"colours": "bgr", "scale": 1.0, "mean": (104.0, 117.0, 123.0)}, [-104, -117, 132]),
+        (
+            {"colours": "bgr", "scale": 1.0, "mean": (104.0, 117.0, 123.0), "std": (1.0,)},
+            [-104, -117, 132],
+        ),
     ],
-    ids=["nothing", "the mean alone", "the deviation alone", "blue first", "as in Caffe"],
+    ids=["the mean alone", "the deviation alone", "blue first", "as in Caffe"],
 )
 def test_the_network_sees_the_values_of_the_settings(
     options: dict[str, Any], seen: list[float], tmp_path: Path
 ) -> None:
-    """An option changes only its own setting. The others are called assumed."""
-    engine = add(classifier(tmp_path), samples=paint(tmp_path, red="red"), **options)
+    """An option changes only its own setting. The others stay those of the preset."""
+    engine = add(
+        classifier(tmp_path), samples=paint(tmp_path, red="red"), preprocess="imagenet", **options
+    )
     np.testing.assert_allclose(predictions(engine, [RED])[0][0], [seen], rtol=1e-5)
     for name in ("scale", "mean", "std", "colours"):
-        assert engine.manifest.origins[name] == ("option" if name in options else "assumed")
+        assert engine.manifest.origins[name] == ("option" if name in options else "imagenet")
 
 
 @pytest.mark.slow
@@ -139,7 +143,7 @@ def test_the_makers_settings_follow_the_graph_and_the_options(tmp_path: Path) ->
     found = settings(add(classifier(tmp_path), colours="bgr"))
     assert (found["--resize"], found["--mean"]) == (
         ("shorter side 18, before the crop", "assumed"),
-        ("0.3,0.2,0.1", "assumed"),
+        ("0.3,0.2,0.1", "preprocessor_config.json"),
     )
 
 
@@ -256,7 +260,7 @@ def test_heads_are_exits_only_if_the_user_says_so(tmp_path: Path) -> None:
     assert (len(plain.manifest.exit_ends), plain.manifest.prediction_type) == (1, "tensors")
     assert_like_file(plain, file, np.float32(RED))
     with pytest.raises(InvalidModel, match="name it with --output, or give --exits"):
-        add(file, data=images)
+        add(file, data=images, **PLAIN)
 
     assert add(file, data=images, output="second", **PLAIN).manifest.variants["fp32"].accuracy[
         "test"
@@ -322,10 +326,10 @@ def test_a_name_of_two_outputs_is_refused_as_a_folder(tmp_path: Path) -> None:
     """ImageNet has two cranes. Without such a folder, they do no harm."""
     images = paint(tmp_path, crane="blue", frog="lime")
     with pytest.raises(InvalidDataset, match="several outputs of the network are called 'crane'"):
-        add(classifier(tmp_path), data=images, classes=("crane", "frog", "crane"))
+        add(classifier(tmp_path), data=images, classes=("crane", "frog", "crane"), **PLAIN)
     assert (
         add(
-            classifier(tmp_path), samples=images, classes=("crane", "frog", "crane")
+            classifier(tmp_path), samples=images, classes=("crane", "frog", "crane"), **PLAIN
         ).manifest.prediction_type
         == "class"
     )
@@ -339,7 +343,7 @@ def test_accuracy_near_chance_is_a_warning(tmp_path: Path) -> None:
     """
     images = paint(tmp_path, blue="blue", green="lime", red="red")
     (warning,) = add(
-        classifier(tmp_path, w=np.roll(EYE[::-1], 1, axis=1)), data=images
+        classifier(tmp_path, w=np.roll(EYE[::-1], 1, axis=1)), data=images, **PLAIN
     ).manifest.warnings
     assert all(
         part in warning

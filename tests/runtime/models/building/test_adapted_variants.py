@@ -49,6 +49,9 @@ def _times_follow_the_pixels(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) ->
 
 
 def add_file(file: Path, **options: Any) -> Engine:
+    """Add a file, with ImageNet's preprocessing if its examples are a folder of images."""
+    if Path(options.get("data") or options.get("samples") or file).is_dir():
+        options = {"settings": Settings(preprocess="imagenet")} | options
     return Engine(Path(add_model(str(file), ModelOptions(**options), ignore_progress).directory))
 
 
@@ -131,7 +134,7 @@ def test_a_resolution_that_cannot_keep_the_signature_is_left_out(
         file,
         samples=colours(tmp_path),
         variants=("fp32", "fp32-8"),
-        settings=Settings(prediction_type=prediction_type),
+        settings=Settings(preprocess="imagenet", prediction_type=prediction_type),
     ).manifest
     assert list(manifest.variants) == ["fp32"]
     assert any(reason in note for note in manifest.notes), manifest.notes
@@ -221,7 +224,7 @@ def test_models_for_tables_can_be_variants_but_only_of_their_like(tmp_path: Path
     text = "(float[N,3] x) => (float[N,3] y) { y = MatMul(x, order) }"
     add_from_text(tmp_path, "table", text, data, 2 * EYE)
     add_from_text(tmp_path, "swapped", text, data, EYE, classes=("0", "2", "1"))
-    add_from_text(tmp_path, "images", f"{SIGNATURE} {{ {BODY} }}", colours(tmp_path), EYE)
+    add_from_text(tmp_path, "images", f"{SIGNATURE} {{ {BODY} }}", colours(tmp_path), EYE, **PLAIN)
     file = write(tmp_path, text, order=3 * EYE)
     np.testing.assert_allclose(
         predictions(add_file(file, data=data, other_models=("small=table",)), [rows], "small")[0][

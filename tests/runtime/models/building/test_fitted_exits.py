@@ -189,7 +189,14 @@ def test_a_lower_resolution_gets_an_exit_for_its_own_features(tmp_path: Path) ->
         pixels = rng.normal(level + rng.uniform(-20, 20), grain, (64, 64, 3))
         Image.fromarray(pixels.clip(0, 255).astype(np.uint8)).save(sample / f"{number}.png")
 
-    engine = add(file, samples=str(sample), variants=("fp32", "fp32-32"), mean=(0.45,), std=(0.25,))
+    engine = add(
+        file,
+        samples=str(sample),
+        variants=("fp32", "fp32-32"),
+        colours="rgb",
+        mean=(0.45,),
+        std=(0.25,),
+    )
     variants = engine.manifest.variants
     assert engine.manifest.evidence["fp32-32, exit 0"].agreement > 0.95
     assert variants["fp32-32"].weights == variants["fp32"].weights

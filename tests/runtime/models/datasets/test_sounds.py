@@ -19,6 +19,7 @@ from drlctl.runtime.models.added.spec import add_spec
 from drlctl.runtime.models.build import build_spec
 from drlctl.runtime.models.datasets.sounds import fit_samples, read_samples
 from drlctl.runtime.models.spec.options import ModelOptions
+from drlctl.runtime.models.spec.settings import Settings
 from tests.support.models.sounds import RATE_HZ, save_sound
 
 FACTORY = f"{__name__}:Loudness"
@@ -109,13 +110,22 @@ def test_a_network_for_sounds_is_added(tmp_path: Path) -> None:
             )
 
     data = str(tmp_path / "sounds")
+    with pytest.raises(InvalidConfig, match=r"not know the sampling rate .* 0.wav has 8kHz"):
+        add_spec(FACTORY, ModelOptions(data=data, shape=(1, 1, 256)))
+
+    rate = Settings(preprocess="8kHz")
     manifest = load_manifest(
-        build_spec(add_spec(FACTORY, ModelOptions(data=data, shape=(1, 1, 256))), tmp_path)
+        build_spec(
+            add_spec(FACTORY, ModelOptions(data=data, shape=(1, 1, 256), settings=rate)), tmp_path
+        )
     )
     assert (manifest.classes, manifest.sampling_rate_hz) == (("loud", "quiet"), RATE_HZ)
     assert manifest.variants["fp32"].accuracy["test"] == (1.0,)
     unlabelled = load_manifest(
-        build_spec(add_spec(FACTORY, ModelOptions(samples=data, shape=(1, 1, 256))), tmp_path)
+        build_spec(
+            add_spec(FACTORY, ModelOptions(samples=data, shape=(1, 1, 256), settings=rate)),
+            tmp_path,
+        )
     )
     assert unlabelled.variants["fp32"].accuracy["test"] == (1.0,)
     with pytest.raises(InvalidConfig, match="or 1x16000 for sounds"):

@@ -1,0 +1,47 @@
+"""The question for a model's preprocessing, which commands ask in a terminal."""
+
+from __future__ import annotations
+
+import sys
+
+import typer
+
+from drlctl.console.output import note
+from drlctl.runtime.errors import InvalidConfig
+from drlctl.runtime.models.spec.preprocessing import (
+    PRESETS,
+    UNKNOWN,
+    UnknownPreprocessing,
+    name_missing,
+    read_preset,
+)
+from drlctl.runtime.models.spec.settings import Settings
+
+
+def ask_preprocessing(lack: UnknownPreprocessing) -> str:
+    """The user's value for --preprocess; empty if there is no terminal.
+
+    There is no default, because Enter would then be a guess.
+    """
+    if not (sys.stdin and sys.stdin.isatty() and sys.stderr.isatty()):
+        return ""
+
+    if "sampling_rate_hz" in lack.missing:
+        choices = {"16kHz": "or any other sampling rate"}
+    else:
+        choices = {name: preset.meaning for name, preset in PRESETS.items()}
+    choices[UNKNOWN] = "none of these: the model then takes only tensors"
+    note(
+        f"How were the inputs of {lack.model} prepared in its training? The model does not tell its"
+        f" {name_missing(lack.missing)}.",
+        *(f"  {name:10} {meaning}" for name, meaning in choices.items()),
+    )
+    return str(typer.prompt("--preprocess", value_proc=_check_answer, err=True))
+
+
+def _check_answer(answer: str) -> str:
+    try:
+        read_preset(Settings(preprocess=answer.strip() or "?"))
+    except InvalidConfig as exc:
+        raise typer.BadParameter(str(exc)) from exc
+    return answer.strip()
