@@ -13,6 +13,7 @@ from drlctl.commands.options import (
     EnergyOption,
     JsonOption,
     OnTimeOption,
+    PreprocessOption,
     SamplesOption,
     SiteOption,
     SloOption,
@@ -76,6 +77,7 @@ def command(
     energy: EnergyOption = "",
     degrade: DegradeOption = None,
     samples: SamplesOption = "",
+    preprocess: PreprocessOption = "",
     settings: Annotated[
         list[str] | None,
         typer.Option(
@@ -133,7 +135,7 @@ def command(
         *list_goal_settings(slo, on_time, traffic, energy, degrade=degrade),
     ]
     change = read_change(models, settings)
-    has_change = any((models, bundle, policy, remove, settings, samples))
+    has_change = any((models, bundle, policy, remove, settings, samples, preprocess))
     _check_alone(has_change=has_change, moves=bool(move), describes=describe, as_json=as_json)
     _check_change(change, bundle, policy, removes_with_canary=bool(remove) and canary)
 
@@ -148,7 +150,8 @@ def command(
         print_releases(site, as_json=as_json)
         return
 
-    folders = [_find_model_folder(name) for name in prepare_change(site, change, samples).models]
+    prepared = prepare_change(site, change, samples, preprocess)
+    folders = [_find_model_folder(name) for name in prepared.models]
     is_resampled = bool(samples) and _check_resampled(site, folders[0], change)
     needs_canary = canary and any((bundle, policy, not is_resampled))
     policies = [ModelPolicy(load_bundle(bundle))] if bundle is not None else []

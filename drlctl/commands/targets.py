@@ -135,7 +135,7 @@ def prepare_change(
 ) -> Change:
     """Turn the model files of `init` or `release` into names.
 
-    Samples or a preset without a model are for the one that the site serves.
+    Samples without a model are for the one that the site serves.
     """
     from drlctl.site.site_config import read_site_config, read_site_scenario
     from drlctl.workflows.modelling.building import resolve_models
@@ -143,7 +143,7 @@ def prepare_change(
     from drlctl.workflows.modelling.sites import remember_site
 
     models: Sequence[str] = change.models
-    if (samples or preprocess) and not models and read_site_config(site):
+    if samples and not models and read_site_config(site):
         models = read_site_scenario(site).models
     names = resolve_models(models, samples, preprocess, ask_preprocessing if may_ask else None)
     remember_site(site)

@@ -40,6 +40,7 @@ _FAMILIES = {
     "rows": _LETTERBOX,
     "yolox": replace(_YOLO, fit="pad", colours="bgr", scale=1.0),
     "torchvision": _UNIT,
+    "ultralytics-rt-detr": replace(_UNIT, interpolation="opencv"),
 }
 """Layout of boxes -> the preprocessing that it implies.
 

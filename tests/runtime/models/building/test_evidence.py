@@ -77,6 +77,12 @@ def add_detector(
 
 
 @pytest.fixture
+def _blind_samples(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Accept images on which the model sees nothing, as the worst case of a poor sample."""
+    monkeypatch.setattr("drlctl.runtime.models.building.builder.check_not_blind", lambda *_: None)
+
+
+@pytest.fixture
 def break_int8(monkeypatch: pytest.MonkeyPatch) -> Callable[..., None]:
     """Makes `int8` the exact graph with another value at an index of one weight."""
 
@@ -168,6 +174,7 @@ def test_the_usual_class_does_not_hide_a_blind_variant(
     assert not any("int8" in choice for choice in list_choices(tmp_path, DEGRADE))
 
 
+@pytest.mark.usefixtures("_blind_samples")
 def test_absent_classes_are_no_evidence_but_int8_still_finds_them(tmp_path: Path) -> None:
     engine = add_classifier(tmp_path, [draw_noise(seed) for seed in range(40)])
     assert "only 0 examples" in engine.manifest.evidence["int8"].flaw
@@ -218,6 +225,7 @@ def test_each_kind_of_prediction_has_evidence_that_can_fail(
 
 
 @pytest.mark.long
+@pytest.mark.usefixtures("_blind_samples")
 def test_frames_without_objects_are_no_evidence(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
@@ -263,6 +271,7 @@ def test_a_detector_may_neither_lose_objects_nor_invent_them(
     assert (evidence.agreement > 0.8) == is_trusted
 
 
+@pytest.mark.usefixtures("_blind_samples")
 def test_int8_keeps_confidences_beside_positions_in_pixels(tmp_path: Path) -> None:
     engine = add_detector(
         tmp_path, [draw_noise(seed, RED) for seed in range(20)], 600, prediction_type="tensors"
@@ -320,6 +329,7 @@ def test_a_wrong_exit_changes_answers_unless_its_threshold_keeps_requests_from_i
     assert evidence["exits 0-1"].num_changed == 0
 
 
+@pytest.mark.usefixtures("_blind_samples")
 def test_int8_without_a_quantised_layer_is_left_out(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
