@@ -171,10 +171,13 @@ def _register_envs() -> None:
     register_envs()
 
 
+_CAME_AFTER_ONNXRUNTIME = "onnxruntime" in sys.modules
+
+
 def _watch_options() -> None:
     from drlctl.client.onnx.options import watch_options
 
-    watch_options(sys.modules["onnxruntime"])
+    watch_options(sys.modules["onnxruntime"], is_late=_CAME_AFTER_ONNXRUNTIME)
 
 
 def _call_after_import(package: str, call: Callable[[], None]) -> None:

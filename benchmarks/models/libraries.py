@@ -35,11 +35,11 @@ from pathlib import Path
 from pydoc_data.topics import topics
 from typing import Any
 
+import drlctl  # isort: skip  # before onnxruntime, so that models with noise are offloaded
 import numpy as np
 import onnxruntime
 from PIL import Image, ImageDraw
 
-import drlctl
 from benchmarks.network.namespaces import Network, Site, become_device
 from benchmarks.serving.busy_site.machines import CGROUPS
 from benchmarks.serving.busy_site.quotas import set_quota

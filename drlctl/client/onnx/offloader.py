@@ -132,6 +132,8 @@ class Offloader:
             return f"{option} can change its results"
         if self._randomness == "seeded":
             return "its results follow a random seed"
+        if self._randomness == "unknown":
+            return "its results may follow a random seed; import drlctl before onnxruntime"
         if self._randomness == "unseeded" and not is_new:
             return (
                 "its random results cannot be verified; create its session after"

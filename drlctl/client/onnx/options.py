@@ -2,6 +2,7 @@
 
 ONNX Runtime cannot be asked whether options hold weights, adapters or custom operators, or whether
 a seed was set. So importing drlctl wraps the functions that set them, only to note their calls.
+What came before that import is unknown, and counts as if it changed the results.
 """
 
 from __future__ import annotations
@@ -31,7 +32,7 @@ RESULT_CHANGING_ENTRIES = (
 )
 """Source: onnxruntime_session_options_config_keys.h. They are off if they are missing or "0"."""
 
-Randomness = Literal["none", "unseeded", "seeded"]
+Randomness = Literal["none", "unseeded", "seeded", "unknown"]
 
 # In protobuf's encoding: a node's operator, and the name of an attribute. A device has no `onnx`
 # package.
@@ -39,14 +40,22 @@ _RANDOM_OPERATOR = re.compile(rb'"[\x09-\x11](RandomNormal|RandomUniform|Multino
 _SEED_ATTRIBUTE = b"\n\x04seed"
 
 _called: WeakKeyDictionary[object, str] = WeakKeyDictionary()
-"""Options -> a watched method that was called on them."""
-_seeds: set[int] = set()
+"""Options whose creation was seen -> a watched method that was called on them, or nothing."""
+_seeds: set[int | None] = set()
+"""The seeds that were set. None stands for any that may have been set unseen."""
 
 
-def watch_options(onnxruntime: ModuleType) -> None:
-    """Note the calls of WATCHED_METHODS and of `set_seed` from now on."""
+def watch_options(onnxruntime: ModuleType, *, is_late: bool) -> None:
+    """Note new options, and the calls of WATCHED_METHODS and of `set_seed`, from now on.
+
+    `is_late`: whether the application has had ONNX Runtime before.
+    """
+    if is_late:
+        _seeds.add(None)
+
     for class_name, names in WATCHED_METHODS.items():
         kind = getattr(onnxruntime, class_name)
+        kind.__init__ = _watch_method(kind.__init__, "")
         for name in set(names).intersection(dir(kind)):  # older versions lack some
             setattr(kind, name, _watch_method(getattr(kind, name), f"{class_name}.{name}"))
 
@@ -71,8 +80,11 @@ def _watch_method(method: Callable[..., object], label: str) -> Callable[..., ob
 
 
 def find_watched_call(options: object) -> str:
-    """A method that has made session or run options change results; empty if there is none."""
-    return _called[options] if options in _called else ""  # noqa: SIM401  # `get` fails for None
+    """What may have made session or run options change results; empty if nothing has."""
+    if options is None:
+        return ""
+    unseen = f"{type(options).__name__} that were copied, or made before `import drlctl`,"
+    return _called.get(options, unseen)
 
 
 def find_changing_entry(options: Any) -> str:
@@ -90,4 +102,6 @@ def find_randomness(model: bytes) -> Randomness:
     """Whether a model draws random numbers, and whether this process can expect certain ones."""
     if not _RANDOM_OPERATOR.search(model):
         return "none"
-    return "seeded" if _seeds or _SEED_ATTRIBUTE in model else "unseeded"
+    if _seeds - {None} or _SEED_ATTRIBUTE in model:
+        return "seeded"
+    return "unknown" if _seeds else "unseeded"

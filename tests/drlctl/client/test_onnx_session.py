@@ -273,8 +273,8 @@ def test_other_weights_never_get_the_sites_result(
     weight = onnxruntime.OrtValue.ortvalue_from_numpy(np.array(5, np.float32))
     adapted = onnxruntime.SessionOptions()
     adapted.add_initializer("w", weight)
-    if not is_watched:  # as if that had happened before drlctl was imported
-        options._called.clear()
+    if not is_watched:  # as with a method of ONNX Runtime that drlctl does not know
+        options._called[adapted] = ""
 
     own = drlctl.InferenceSession(file, adapted)
     own.run(["y"], FEED | {"x": 0 * IMAGE})  # the weights agree on a warm-up
@@ -431,6 +431,35 @@ wrap_onnx_model(onnx.load({str(file)!r}))(list(feed.values()))
         ("adapted", "Session"),
         *((name, "no site") for name in ("alias", "subclass", "own")),
     ]
+
+
+def test_what_came_before_the_import_of_drlctl_stays_local(file: Path) -> None:
+    (file.parent / "noise").mkdir()
+    noise = write(
+        file.parent / "noise", "(float[1] x) => (float[1] y) { y = RandomUniformLike(x) }"
+    )
+    script = f"""
+import numpy, onnxruntime
+
+feed = dict(x=numpy.ones((1, 3, 1, 1), "f"), gain=numpy.ones((), "f"))
+weight = onnxruntime.OrtValue.ortvalue_from_numpy(feed["gain"])
+early, early_run = onnxruntime.SessionOptions(), onnxruntime.RunOptions()
+early.add_initializer("w", weight)
+onnxruntime.set_seed(1)
+
+import drlctl
+
+drlctl.InferenceSession({str(noise)!r}).run(None, dict(x=[1]))
+drlctl.InferenceSession({str(file)!r}, early).run(None, feed)
+plain = drlctl.InferenceSession({str(file)!r}, onnxruntime.SessionOptions())
+plain.run(None, feed, early_run)
+plain.run(None, feed, onnxruntime.RunOptions())
+"""
+    done = subprocess.run(
+        [sys.executable, "-c", script], cwd=file.parent, capture_output=True, text=True, check=True
+    )
+    reasons = re.findall(r"runs locally, because .*?(seed|\w+Options|no site)", done.stderr)
+    assert reasons == ["seed", "SessionOptions", "RunOptions", "no site"]
 
 
 def test_external_weights_count_for_the_hash(file: Path) -> None:
