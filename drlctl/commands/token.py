@@ -143,7 +143,7 @@ def revoke_command(
     With --member, all other machines disconnect from that member, and its token is revoked. The
     command waits 10 s for them to confirm. If one does not, the exit code is 1, and that machine is
     updated when it reconnects. A removed machine keeps the models that it has. An ephemeral machine
-    exits, but its token stays valid, so it can join again with a new key.
+    exits, and the other replicas need a new token for their next start.
     """
     from drlctl.site.folder import find_site_dir
     from drlctl.site.members import edit_members, get_token_id
@@ -174,8 +174,9 @@ def _remove_member(site: Path, name: str) -> None:
         machine = members.remove(name)
     if machine.is_ephemeral:
         note(
-            f"{name} is ephemeral, so it can join again with a new key while its token is valid;"
-            f" `drlctl token revoke {machine.token}` prevents that, for all replicas"
+            f"the token {machine.token} is revoked too, so that {name} cannot join again; running"
+            " replicas stay, but need a new token for their next start: `drlctl token new"
+            f" {machine.tier} --ephemeral`"
         )
     if missing := wait_for_confirmation(site, machine):
         note(

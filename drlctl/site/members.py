@@ -247,8 +247,8 @@ class Members(msgspec.Struct, kw_only=True):
     def remove(self, name: str) -> Member:
         """Remove a machine or a person, and ban its key. Raises InvalidInput.
 
-        Its token is as exposed as its key, and is revoked. An ephemeral token stays valid,
-        because the other replicas need it.
+        Its token is as exposed as its key, and is revoked. That includes an ephemeral token, with
+        which the machine would otherwise restart and join again.
         """
         machine = next((machine for machine in self._known if machine.name == name), None)
         if machine is None:
@@ -261,9 +261,9 @@ class Members(msgspec.Struct, kw_only=True):
             self.departed.remove(machine)
         else:
             self._get_list(machine.tier).remove(machine)
-            if invitation := self._find_invitation(machine.token):
-                invitation.is_revoked = True
 
+        if invitation := self._find_invitation(machine.token):
+            invitation.is_revoked = True
         self.removed.append(machine.key)
         self.removed_after = self.number
         self.ahead.pop(name, None)

@@ -196,18 +196,21 @@ def test_a_member_returns_only_while_its_token_admits_it(site: VirtualSite) -> N
 
 
 @pytest.mark.parametrize("has_left", [False, True])
-def test_a_removal_bans_the_key_and_spares_the_token(site: VirtualSite, *, has_left: bool) -> None:
-    token = make_token(site, uses=1)
+def test_a_removal_bans_the_key_and_the_token(site: VirtualSite, *, has_left: bool) -> None:
+    token = make_token(site, uses=2)
     pod = start_pod(site, "pod", token)
+    start_pod(site, "other", token)
     if has_left:
         stop(pod)
     with edit_members(site.folder) as members:
         members.remove("pod")
 
     assert "was removed" in site.ask(pod.key, MembershipQuery(request_id=0)).message
-    assert "knows this key" in ask_to_join(site, token, "pod", pod.key).message
-    start_pod(site, "next", token)
-    assert list_trusted_edges(site) == {"next"}
+    assert "was revoked" in ask_to_join(site, token, "pod", OwnKey(generate_seed())).message
+    new_token = make_token(site, uses=1)
+    assert "knows this key" in ask_to_join(site, new_token, "pod", pod.key).message
+    start_pod(site, "next", new_token)
+    assert list_trusted_edges(site) == {"other", "next"}
 
 
 def test_a_person_gets_no_ephemeral_token(site: VirtualSite) -> None:
@@ -268,5 +271,5 @@ def test_a_process_leaves_on_sigterm_returns_and_exits_when_removed(tmp_path: Pa
             until(lambda: "pod" in list_members(), LIMIT_S)
             removal = run_cli("token", "revoke", "--member", "pod", env=environment(first))
             assert removal.returncode == 0, "no edge has to confirm it, so the dead one does not"
-            assert "can join again" in removal.stderr
+            assert "cannot join again" in removal.stderr
             assert pod.wait(LIMIT_S) == NotAllowed.exit_code
