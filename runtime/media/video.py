@@ -269,7 +269,7 @@ def _read_packets(
         return not container.duration, packets
     if container.format.name == "mpjpeg" or not source.lower().startswith("http"):
         return True, packets
-    if (container.size or 0) > 0:
+    if (container.size or 0) > 0 or _states_its_end(container, track):
         return False, packets
 
     # HTTP without a length: a recording arrives much faster than it plays, and a live stream
@@ -286,3 +286,13 @@ def _read_packets(
         if time.monotonic() > until_s:
             return True, itertools.chain(tried, packets)
     return False, itertools.chain(tried, packets)
+
+
+def _states_its_end(container: InputContainer, track: av.VideoStream) -> bool:
+    """Whether the header has a duration, which only a finished recording can know.
+
+    Live AVI streams have a made-up one. An index of MP4 may cover only the first fragment.
+    """
+    if "mp4" in container.format.name:
+        return track.frames > RECORDED_S * float(track.average_rate or 25)
+    return container.format.name in ("matroska,webm", "flv") and bool(container.duration)

@@ -185,6 +185,19 @@ def test_a_recording_on_a_server_is_read_once(
         assert_like_ffmpeg(f"{address}/{file}", file)
 
 
+@pytest.mark.parametrize(
+    "line", ["a.mkv", "a.flv", "-r 1 -vf setpts=N/TB -movflags faststart a.mp4"]
+)
+def test_a_slow_recording_that_states_its_duration_is_not_live(
+    line: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(video, "TRIAL_S", 0.0)  # so every body without a length is too slow
+    file = record(line)
+    with serve(Chunks) as address:
+        frames = list(itertools.islice(follow_frames(f"{address}/{file}"), 2 * NUM_FRAMES))
+    assert [frame.number for frame in frames] == list(range(NUM_FRAMES))
+
+
 @pytest.mark.parametrize("line", ["-movflags faststart a.mp4", "a.mkv", "a.ts"])
 def test_half_of_a_recording_is_an_error(line: str) -> None:
     file = record(f"{LARGE} {line}")
@@ -193,7 +206,7 @@ def test_half_of_a_recording_is_an_error(line: str) -> None:
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("container", ["mp4", "mpjpeg"])
+@pytest.mark.parametrize("container", ["mp4", "mpjpeg", "matroska", "flv"])
 def test_a_camera_over_http_is_live(container: str) -> None:
     with serve(Camera) as address, closing(follow_frames(f"{address}/{container}")) as frames:
         assert next(frames).is_live
