@@ -7,7 +7,7 @@ a piece of work for the training thread.
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Annotated
 
@@ -142,11 +142,10 @@ class Aggregation:
             write_atomically(folder / RELEASES_NAME, msgspec.json.encode(releases))
         self._releases = releases
 
-    def save(self, task: Save, folder: Path) -> None:
-        """Write a checkpoint, with the state of the server optimiser. Raises OSError."""
-        save_checkpoint(
-            folder, task, {"server": np.frombuffer(encode_state(self._state), dtype=np.uint8)}, {}
-        )
+    def save(self, task: Save, folder: Path, arrays: Mapping[str, np.ndarray]) -> None:
+        """Write a checkpoint, with the server optimiser's state and `arrays`. Raises OSError."""
+        state = np.frombuffer(encode_state(self._state), dtype=np.uint8)
+        save_checkpoint(folder, task, {"server": state, **arrays}, {})
 
     def restore(self, folder: Path) -> None:
         """Load the optimiser's state and the count of releases, if the job has saved them.

@@ -11,13 +11,19 @@ from typing import TYPE_CHECKING
 
 import numpy as np
 from msgspec.structs import replace
+from safetensors.numpy import load_file
 
 from drlctl.runtime.config.factories import import_factory
 from drlctl.runtime.errors import InvalidInput
 from drlctl.runtime.training.aggregation.update import find_defect
-from drlctl.runtime.training.common.checkpoint import resume_prepared
+from drlctl.runtime.training.common.checkpoint import (
+    find_weights_file,
+    make_resume_error,
+    resume_prepared,
+)
 from drlctl.runtime.training.common.tasks import Evaluate, Evaluated, Prepare, Prepared, Save
 from drlctl.runtime.training.federated.aggregation import Aggregation
+from drlctl.runtime.training.federated.strategy_state import pack_attributes, restore_attributes
 from drlctl.runtime.training.federated.tasks import (
     Aggregate,
     Aggregated,
@@ -98,7 +104,7 @@ class ServerTrainer:
     def save(self, task: Save) -> None:
         """Save the server's state if the job has a folder. Raises OSError."""
         if self._folder is not None:
-            self._aggregation.save(task, self._folder)
+            self._aggregation.save(task, self._folder, {})
 
 
 class StrategyTrainer(ServerTrainer):
@@ -110,6 +116,16 @@ class StrategyTrainer(ServerTrainer):
     def __init__(self, prepare: Prepare) -> None:
         super().__init__(replace(prepare, job=replace(prepare.job, aggregator="fedavg")))
         self._strategy = import_factory(prepare.job.aggregator)()
+        if self._folder is not None and self.prepared.records:
+            try:
+                restore_attributes(self._strategy, load_file(find_weights_file(self._folder)))
+            except (ValueError, KeyError) as exc:
+                raise make_resume_error(self._folder, exc) from exc
+
+    def save(self, task: Save) -> None:
+        """Save the state of the server and of the strategy. Raises OSError."""
+        if self._folder is not None:
+            self._aggregation.save(task, self._folder, pack_attributes(self._strategy))
 
     def run_strategy(self, task: RunStrategy) -> StrategyStep:
         """Run the strategy to its next step.

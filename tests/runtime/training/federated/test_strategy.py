@@ -103,6 +103,42 @@ def test_a_server_runs_only_the_file_that_its_operator_has_allowed(
             access.resolve(job, "root")
 
 
+REMEMBERING = """
+import collections, threading, numpy as np
+
+class Mine:
+    def __init__(self):
+        self.visits = collections.defaultdict(int)
+        self.history = []
+        self.rng = np.random.default_rng(1)
+        self.lock = threading.Lock()
+
+    def run_round(self, weights, clients):
+        yield weights, clients
+        self.visits[len(self.history)] += 1
+        self.history.append((np.float32(self.rng.random()), {1: weights[::2]}))
+        step = sum(draw + seen[1].mean() for draw, seen in self.history)
+        self.momentum = getattr(self, "momentum", 0 * weights) + step
+        return weights + 1e-3 * self.momentum * len(self.visits)
+"""
+
+
+def test_a_strategy_keeps_its_attributes_through_a_restart(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    (tmp_path / "remembering.py").write_text(REMEMBERING)
+    target = f"{tmp_path}/remembering.py:Mine"
+    monkeypatch.setattr("tests.support.training.wires.STRATEGIES", (target,))
+    job = make_job("federated", rounds=4, aggregator=identify_code(target))
+
+    with wires(replace(job, folder=str(tmp_path / "job"))) as nodes:
+        nodes.run(until=lambda running: len(running.report().records) == 2)
+        nodes.restart("cloud")
+        assert nodes.run().phase == "done"
+    np.testing.assert_array_equal(nodes.weights, train(job))
+    assert "new values of lock," in caplog.text
+
+
 def test_the_first_machine_keeps_its_consent_until_it_is_withdrawn(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
