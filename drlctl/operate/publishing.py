@@ -64,6 +64,7 @@ from drlctl.site.site_config import (
     name_models,
     parse_site_config,
     read_site_config,
+    redact_site_config,
     select_keys,
 )
 
@@ -155,7 +156,7 @@ def publish(
         draft = replace(
             base,
             models=models,
-            site_config=name_models(text, [one.model for one in models]),
+            site_config=name_models(_drop_password(text, tell), [one.model for one in models]),
             moves=_merge_moves(base, move),
         )
         _check_speeds(parse_site_config(text).topology, folder.manifest(models[0]).full_reference_s)
@@ -233,6 +234,18 @@ def change_site_config(before: str, site_config: Scenario | None, settings: Sequ
     if shortfall and shortfall != _describe_shortfall(parse_site_config(before)):
         raise InvalidConfig(shortfall)
     return after
+
+
+def _drop_password(site_config: str, tell: Callable[[str], None]) -> str:
+    """The configuration without a password that the site has had since version 0.4."""
+    redacted = redact_site_config(site_config)
+    if redacted != site_config:
+        tell(
+            "warning: every machine gets the site's configuration, so site.traces_url loses its"
+            " password; give each device the whole URL in OTEL_EXPORTER_OTLP_TRACES_ENDPOINT, and"
+            " change the password, which earlier releases still have"
+        )
+    return redacted
 
 
 def _describe_shortfall(scenario: Scenario) -> str:

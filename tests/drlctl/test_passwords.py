@@ -12,6 +12,8 @@ import pytest
 
 from drlctl.envs.scenario import load_scenario
 from drlctl.experiments.results.runs import create_run
+from drlctl.operate.founding import prepare_site
+from drlctl.operate.publishing import publish
 from drlctl.runtime.errors import InvalidConfig
 from drlctl.runtime.host.logs import JsonLines, TextLines
 from drlctl.runtime.host.passwords import hide_passwords
@@ -107,6 +109,23 @@ def test_the_password_of_an_older_release_works_but_is_not_shown(url: str) -> No
     check_change(stored, changed)
     assert parse_site_config(changed).site.traces_url == url
     assert "s3c" not in rename_old_keys(stored) + str(list_changes(stored, ""))
+
+
+@pytest.mark.slow
+def test_the_next_release_drops_the_password_of_an_older_one(
+    digits_model: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    prepare_site(tmp_path)
+    with monkeypatch.context() as older_version:
+        older_version.setattr("drlctl.site.site_config.hide_passwords", str)
+        older, _ = publish(tmp_path, [digits_model], settings=[f"site.traces_url={URLS[0]}"])
+    assert "s3cret" in older.site_config
+
+    lines: list[str] = []
+    release, _ = publish(tmp_path, [digits_model], tell=lines.append)
+    assert parse_site_config(release.site_config).site.traces_url == "https://host:8"
+    assert "OTEL_EXPORTER_OTLP_TRACES_ENDPOINT" in str(lines)
+    assert "s3c" not in release.site_config + str(lines)
 
 
 def test_a_run_folder_has_no_password(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
