@@ -312,7 +312,9 @@ def _is_frame(array: np.ndarray, manifest: Manifest) -> bool:
 def _to_image(frame: np.ndarray, *, bgr: bool) -> Image.Image:
     if frame.ndim == 2 or frame.shape[2] == 1:
         return Image.fromarray(frame.reshape(frame.shape[:2]))
-    image = Image.fromarray(frame)
+    # A fourth channel of zeros is padding, as in BGRx. As alpha, it would hide the whole image.
+    is_padded = frame.shape[2] == 4 and not frame[..., 3].any()
+    image = Image.fromarray(frame[..., :3] if is_padded else frame)
     if not bgr:
         return image
     blue, green, red, *alpha = image.split()

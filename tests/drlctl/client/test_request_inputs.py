@@ -219,6 +219,16 @@ def test_an_image_is_turned_upright_and_stays_as_it_was() -> None:
     assert (sent.image_size, image.size) == ((10, 30), (30, 10))
 
 
+@pytest.mark.parametrize("bgr", [False, True])
+@pytest.mark.parametrize("padding", [0, 255])
+def test_a_fourth_channel_of_padding_hides_nothing(padding: int, *, bgr: bool) -> None:
+    frame = np.random.default_rng(0).integers(0, 256, (8, 8, 3), np.uint8)
+    padded = np.dstack([frame, np.full((8, 8), padding, np.uint8)])
+    np.testing.assert_array_equal(
+        to_input(padded, PHOTOS, bgr=bgr).tensors, to_input(frame, PHOTOS, bgr=bgr).tensors
+    )
+
+
 def test_drawings_and_sounds_in_memory_are_read_as_their_files(tmp_path: Path) -> None:
     drawing = Path(__file__).parents[3] / "examples" / "seven.png"
     sound = save_sound(tmp_path / "a.wav", np.full((4, 1), 16384))
