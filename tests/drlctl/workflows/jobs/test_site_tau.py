@@ -130,11 +130,11 @@ def test_a_site_learns_tau_and_its_jobs_use_it(
     version = read_fit_run(RunFolder(tmp_path / "runs/second"))[0].version
     assert version is not None
     untrained = ensure_model(version.model)
-    run(f"release {version.folder} --no-canary")
+    run(f"release {version.folder} --no-canary --force")
     assert ensure_model(version.model) == Path(version.folder), "the next job starts from it"
     run("rollback")
     assert ensure_model(version.model) == untrained
-    run(f"release {version.folder} --no-canary --no-wait")
+    run(f"release {version.folder} --no-canary --force --no-wait")
     assert ensure_model(version.model) == untrained, "its rollout may yet fail"
     follow(site, ReleaseFolder(site).read_last_order(), print)
     assert read_rounds("second")[0].tau == learned.tau

@@ -27,7 +27,6 @@ CLASSES = np.arange(50)[:, None] % 2
 PROBABILITIES = np.where(CLASSES == [0, 1], SCORES, 0.01)
 OBJECTS = np.hstack([CORNERS, CLASSES, SCORES])
 
-UNIT = {"colours": "rgb", "scale": 1 / 255, "mean": (0.0,), "std": (1.0,)}
 ULTRALYTICS = {"task": "detect", "imgsz": f"[{SIDE}, {SIDE}]", "names": "{0: 'parcel', 1: 'cat'}"}
 THREE_CLASSES = {"names": "{0: 'parcel', 1: 'cat', 2: 'dog'}"}
 RT_DETR = ULTRALYTICS | {"description": "Ultralytics rt-detr-l model"}
@@ -50,7 +49,7 @@ def add(folder: Path, columns: list[np.ndarray], metadata: dict[str, str], **set
         ([CENTRED / SIDE, PROBABILITIES, 0 * SCORES], RT_DETR | THREE_CLASSES, {}),
         ([CENTRED / SIDE, SCORES, CLASSES], ULTRALYTICS | {"head": "RTDETRDecoder"}, {}),
         ([CENTRED / SIDE, SCORES, CLASSES], RT_DETR | THREE_CLASSES, {}),
-        ([CENTRED / SIDE, PROBABILITIES], {}, {"boxes": "rt-detr", **UNIT}),
+        ([CENTRED / SIDE, PROBABILITIES], {}, {"boxes": "rt-detr"}),
         ([CORNERS, SCORES, CLASSES], ULTRALYTICS | {"end2end": "True"}, {}),
         ([CORNERS, SCORES, CLASSES], ULTRALYTICS, {}),
     ],
