@@ -12,7 +12,6 @@ from typing import TYPE_CHECKING, Annotated
 import typer
 
 from drlctl.console.completion import complete_bundle, complete_scenario, complete_target
-from drlctl.runtime.errors import InvalidConfig
 
 if TYPE_CHECKING:
     from drlctl.runtime.inference.providers import BackendConfig
@@ -407,17 +406,10 @@ def as_options(settings: Sequence[str] | None) -> str:
 
 
 def read_classes(path: Path) -> tuple[str, ...]:
-    """The names of classes in a file, one per line.
+    """The names of the classes in the file of `--classes`. Raises InvalidConfig."""
+    from drlctl.runtime.storage.class_names import read_class_names
 
-    An empty line between others becomes a class that is named by its index.
-    """
-    try:
-        lines = path.read_text(encoding="utf-8-sig").rstrip().splitlines()
-    except (OSError, UnicodeDecodeError) as exc:
-        raise InvalidConfig(f"cannot read the names of classes from {path}: {exc}") from exc
-    if not lines:
-        raise InvalidConfig(f"{path} must have the name of a class in each line, but is empty")
-    return tuple(line.strip() or str(number) for number, line in enumerate(lines))
+    return read_class_names(path)
 
 
 def parse_named_paths(options: Iterable[str]) -> dict[str, str]:

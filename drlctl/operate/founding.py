@@ -41,6 +41,7 @@ from drlctl.runtime.messages import TIERS, Tier
 from drlctl.runtime.messages.site import MemberKind
 from drlctl.runtime.models.build import ensure_trained_model
 from drlctl.runtime.storage.files import write_json
+from drlctl.runtime.storage.text import read_text
 from drlctl.runtime.transport.sockets import (
     check_listen,
     format_tcp_address,
@@ -119,7 +120,7 @@ def read_change(arguments: Sequence[str] | None, settings: Sequence[str]) -> Cha
             return Change(
                 models,
                 scenario,
-                [*list_fit_settings(Path(name).read_text(encoding="utf-8")), *settings],
+                [*list_fit_settings(read_text(Path(name), InvalidConfig)), *settings],
             )
         if name in list_shipped_scenarios() and (scenario := load_scenario(name)).model != name:
             return Change(models, scenario, list(settings))

@@ -650,10 +650,10 @@ def _add_meaning(
     """The specification with its outputs and how they are read, and all settings by precedence."""
     types, trial_run = _try_network(spec, network, example)
     given = Source(OPTION, options.settings)
-    implied = Source(
-        OWN_DATA,
-        Settings(classes=data.arrays.classes or None if data.arrays else None),
-    )
+    # The labels in a table do not say in which order the outputs are.
+    names_outputs = data.arrays is not None and data.arrays.features is None
+    own_classes = data.arrays.classes if data.arrays and names_outputs else ()
+    implied = Source(OWN_DATA, Settings(classes=own_classes or None))
     declared = merge(network.published)[0].classes
     if (
         _are_names(declared)
@@ -765,13 +765,10 @@ def _infer_folder_classes(
     Folders with numbers as names stand for the outputs with these numbers. Others are the outputs
     in alphabetical order.
     """
-    is_folder = spec.has_labels and data.source not in BUILT_IN and data.arrays is None
-    if not is_folder:
+    folders = _list_label_names(spec, data)
+    if not folders:
         return []
-    if not data.sounds:
-        check_labelled(Path(data.source))
 
-    folders, _ = list_images(Path(data.source), find_sounds if data.sounds else find_images)
     known, origins = merge(sources)
     count = reading.expand_scores(list(trial_run.outputs.values())[reading.outputs[0]]).size
     if all(name.isdecimal() and int(name) < count for name in folders):
@@ -784,6 +781,8 @@ def _infer_folder_classes(
         or set(folders) <= set(known.classes)
     ):
         return []
+    if len(folders) != count and data.arrays is None:  # the classes may have subfolders
+        folders = tuple(sorted({name.partition("/")[0] for name in folders}))
     if len(folders) != count:
         raise InvalidModel(
             f"the network has {count} outputs, but {data.source} has {len(folders)} classes; name"
@@ -791,6 +790,17 @@ def _infer_folder_classes(
             " new last layer with `drlctl models build`"
         )
     return [Source(ASSUMED, Settings(classes=folders))]
+
+
+def _list_label_names(spec: ModelSpec, data: _Data) -> tuple[str, ...]:
+    """The sorted names of the user's class folders, or of the labels in a table."""
+    if not spec.has_labels or data.source in BUILT_IN:
+        return ()
+    if data.arrays is not None:
+        return data.arrays.classes if data.arrays.features else ()
+    if not data.sounds:
+        check_labelled(Path(data.source))
+    return list_images(Path(data.source), find_sounds if data.sounds else find_images)[0]
 
 
 def _are_names(classes: Sequence[str] | None) -> bool:

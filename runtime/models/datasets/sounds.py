@@ -6,6 +6,7 @@ import io
 import math
 import warnings
 from collections.abc import Sequence
+from fractions import Fraction
 from pathlib import Path
 
 import numpy as np
@@ -16,6 +17,14 @@ from drlctl.runtime.host.limits import check_free_memory
 from drlctl.runtime.storage.files import list_visible
 
 SUFFIX = ".wav"
+MIN_RATE_HZ = 1000
+MAX_RATE_HZ = 768_000
+"""The range of sampling rates that are resampled."""
+MAX_RATIO_STEPS = 1000
+"""Limits the precision of the rates' ratio, and so the filter's length.
+
+The ratios of all standard rates stay exact.
+"""
 MIN_VARIANCE = 1e-7
 """Added to the variance of a sound that is standardised.
 
@@ -41,23 +50,31 @@ def read_rate_hz(file: Path) -> int:
 
 
 def read_samples(file: Path | bytes, rate_hz: int) -> np.ndarray:
-    """The mean of a file's channels, float32 [number of samples].
+    """The mean of a file's channels, resampled to `rate_hz`: float32 [number of samples].
 
-    Raises InvalidDataset, also for another sampling rate.
+    Raises InvalidDataset.
     """
     found_hz, values = _read(file)
-    if found_hz != rate_hz:
+    if found_hz != rate_hz and not MIN_RATE_HZ <= found_hz <= MAX_RATE_HZ:
         raise InvalidDataset(
-            f"{_describe_file(file)} must have {rate_hz} samples per second, got {found_hz};"
-            " convert it first"
+            f"{_describe_file(file)} has {found_hz} samples per second, expected {MIN_RATE_HZ} to"
+            f" {MAX_RATE_HZ}; convert it to {rate_hz}"
         )
 
-    check_free_memory("the sound", 16 * values.size)  # two copies in float64
+    growth = math.ceil(rate_hz / found_hz)
+    check_free_memory("the sound", 16 * values.size * growth)  # two copies in float64
     if values.dtype.kind in "iu":
         limits = np.iinfo(values.dtype)
         half = (limits.max + 1 - limits.min) / 2
         values = (values.astype(np.float64) - limits.min - half) / half
-    return (values.mean(axis=1) if values.ndim > 1 else values).astype(np.float32)
+    samples = values.mean(axis=1) if values.ndim > 1 else values
+    if found_hz != rate_hz and len(samples):
+        from scipy.signal import resample_poly
+
+        ratio = Fraction(rate_hz, found_hz)
+        ratio = ratio.limit_denominator(MAX_RATIO_STEPS * math.ceil(1 / ratio))
+        samples = resample_poly(samples, ratio.numerator, ratio.denominator)
+    return samples.astype(np.float32)
 
 
 def fit_samples(

@@ -70,7 +70,7 @@ def load_tables(path: Path, model: str = "") -> tuple[TableConfig, ...]:
     `model` selects the model if a table has several, and else names it. Raises InvalidConfig for a
     wrong description.
     """
-    if path.suffix != ".toml":
+    if path.suffix.lower() != ".toml":
         return (TableConfig(file=str(path), model=model),)
     tables = decode_config(load_toml(path), TablesFile, str(path)).tables
     return tuple(

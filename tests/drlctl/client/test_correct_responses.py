@@ -192,7 +192,7 @@ def test_add_and_show_print_what_is_assumed(tmp_path: Path, run_here: RunHere) -
         f"(float[1,3,16,16] x) => (float[1,3] y) {{ {COLOURS}  y = MatMul(rgb, w) }}",
         w=EYE,
     )
-    (tmp_path / "names.txt").write_text("\ufeffred\n\nblue\n\n", encoding="utf-8")
+    (tmp_path / "names.txt").write_text("\ufeff0 red\n2 blue\n\n", encoding="utf-8")
     added = run_here(
         "models",
         "add",

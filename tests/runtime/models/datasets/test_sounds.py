@@ -89,10 +89,20 @@ def test_a_sound_is_standardised_before_it_is_padded(tmp_path: Path) -> None:
     )
 
 
+@pytest.mark.parametrize("rate_hz", [4000, 11_025, 44_100, 48_000])
+def test_another_rate_is_resampled(tmp_path: Path, rate_hz: int) -> None:
+    """A tone of 440 Hz stays. One of 5 kHz, which 8 kHz cannot carry, leaves no alias."""
+    times_s = np.arange(rate_hz) / rate_hz
+    high = 0.3 * np.sin(2 * np.pi * 5000 * times_s) * (rate_hz > 10_000)
+    wavfile.write(tmp_path / "a.wav", rate_hz, 0.5 * np.sin(2 * np.pi * 440 * times_s) + high)
+    samples = read_samples(tmp_path / "a.wav", 8000)
+    expected = 0.5 * np.sin(2 * np.pi * 440 * np.arange(8000) / 8000)
+    np.testing.assert_allclose(samples[100:-100], expected[100:-100], atol=0.005)
+
+
 def test_other_files_are_refused(tmp_path: Path) -> None:
-    """The message has the expected and the found rate."""
-    with pytest.raises(InvalidDataset, match="must have 8000 samples per second, got 16000"):
-        read_sound(save_sound(tmp_path / "a.wav", np.zeros((4, 1)), 16000), (1, 4), RATE_HZ)
+    with pytest.raises(InvalidDataset, match="has 1 samples per second, expected 1000 to 768000"):
+        read_sound(save_sound(tmp_path / "a.wav", np.zeros((4, 1)), 1), (1, 4), RATE_HZ)
     (tmp_path / "c.wav").write_bytes(b"RIFF")
     with pytest.raises(InvalidDataset, match=r"c\.wav is not a readable audio file"):
         read_sound(tmp_path / "c.wav", (1, 4), RATE_HZ)

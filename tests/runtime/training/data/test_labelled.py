@@ -124,8 +124,6 @@ def test_sounds_get_the_length_of_the_input(tmp_path: Path) -> None:
     facts = msgspec.structs.replace(VECTORS, sampling_rate_hz=8000)
     train, _ = read_labelled(msgspec.structs.replace(own(tmp_path), held_back=1e-9), facts)
     assert (train.array.tolist(), train.labels.tolist()) == ([[[0.5, 0.0]]], [2])
-    with pytest.raises(InvalidDataset, match="must have 16000 samples per second"):
-        read_labelled(own(tmp_path), msgspec.structs.replace(facts, sampling_rate_hz=16000))
 
 
 def test_arrays_are_numbered_by_the_names_of_their_classes(tmp_path: Path) -> None:
@@ -169,3 +167,10 @@ def test_only_the_operator_can_name_a_dataset() -> None:
         make_access([hostile]).resolve(hostile)
     with pytest.raises(InvalidDataset, match="no data set"):
         read_labelled(hostile.data, IMAGES)
+
+
+def test_the_labels_of_a_table_are_matched_by_name(tmp_path: Path) -> None:
+    rows = "".join(f"{value},0,{'fox' if value < 10 else 'cat'}\n" for value in range(20))
+    (tmp_path / "a.csv").write_text(f"x,y,label\n{rows}")
+    train, _ = read_labelled(own(tmp_path / "a.csv"), VECTORS)
+    assert train.labels.tolist() == [2 if value < 10 else 0 for value in train.array[:, 0, 0]]
