@@ -17,7 +17,7 @@ from drlctl.client.images import load_drawing
 from drlctl.runtime.artifacts.manifest import Manifest
 from drlctl.runtime.artifacts.tensor_types import TEXT, TensorType, to_message
 from drlctl.runtime.artifacts.text_input import TEXT_FIELDS, Tokens, decode_text, tokenize
-from drlctl.runtime.errors import InvalidInput, InvalidTensor
+from drlctl.runtime.errors import InvalidDataset, InvalidInput, InvalidTensor
 from drlctl.runtime.media.images import (
     MAX_PIXELS,
     Frame,
@@ -35,6 +35,7 @@ from drlctl.runtime.models.datasets.arrays import (
 )
 from drlctl.runtime.models.datasets.sounds import SUFFIX, fit_samples, read_samples
 from drlctl.runtime.models.spec.preprocessing import describe_missing, list_missing
+from drlctl.runtime.storage.text import read_text
 
 Data = (
     str
@@ -93,7 +94,10 @@ def to_input(
 
     is_drawing = takes_drawing(manifest, ink=ink)
     # For a model whose only input is text, a str is that text. For all others it is a path.
-    if isinstance(data, str) and [own.dtype for own in manifest.own_inputs] == [TEXT]:
+    takes_string = [own.dtype for own in manifest.own_inputs] == [TEXT]
+    if takes_string and isinstance(data, os.PathLike) and not is_array_file(Path(data)):
+        data = _read_text_file(Path(data))
+    if takes_string and isinstance(data, str):
         data = np.full((1,) * len(manifest.own_inputs[0].shape or (1,)), data)
     if bgr and isinstance(data, str | os.PathLike | bytes | bytearray | memoryview | Image.Image):
         raise InvalidTensor(
@@ -160,7 +164,7 @@ def takes_drawing(manifest: Manifest, *, ink: bool | None) -> bool:
 def _find_texts(data: Data) -> list[str]:
     """The text or pair of texts for a model with a tokenizer; empty if the data are tokens."""
     if isinstance(data, os.PathLike) and not is_array_file(Path(data)):
-        data = read_file(Path(data)).tobytes()
+        return [_read_text_file(Path(data))]
     if isinstance(data, bytes | bytearray | memoryview):
         return [decode_text(data)]
     if isinstance(data, str):
@@ -181,6 +185,11 @@ def _find_texts(data: Data) -> list[str]:
             " several as several requests"
         )
     return [arrays[name].item() for name in fields]
+
+
+def _read_text_file(path: Path) -> str:
+    """The text in a file, without the line end that editors add to it."""
+    return read_text(path, InvalidDataset).rstrip("\n")
 
 
 def _from_tokens(tokens: Tokens) -> RequestInput:

@@ -52,7 +52,7 @@ def command(
         typer.Argument(
             metavar="INPUT",
             help=(
-                "An image, a WAV or text file, an .npz file with an array for each input, a video"
+                "An image, a WAV, text or CSV file, an .npz file with an array per input, a video"
                 " file, a stream like rtsp://HOST/PATH, a camera like /dev/video0, or a folder of"
                 " images, which gives one JSON line for each."
             ),
@@ -86,7 +86,7 @@ def command(
         ),
     ] = "",
     index: Annotated[
-        int, typer.Option(min=0, help="Index of the example in an .npz file, from 0.")
+        int, typer.Option(min=0, help="Index of the example in an .npz or .csv file, from 0.")
     ] = 0,
     ink: Annotated[
         bool | None,

@@ -101,7 +101,7 @@ def add_command(
         str,
         typer.Option(
             help=(
-                "Labelled data: images or WAV files in one folder per class, or arrays in an .npz"
+                "Labelled data: images or WAV files in one folder per class, or a .csv or .npz"
                 " file. The accuracy is measured [default: none]."
             )
         ),
@@ -112,7 +112,7 @@ def add_command(
         str,
         typer.Option(
             help=(
-                "Example inputs in an .npz, .npy or .txt file, only for partition points and"
+                "Example inputs in an .npz, .npy, .csv or .txt file, only for partition points and"
                 " timings [default: none]."
             )
         ),
@@ -185,7 +185,8 @@ def add_command(
         str | None, _make_setting("What a classifier returns: logits or probabilities")
     ] = None,
     classes: Annotated[
-        Path | None, _make_setting("Text file with the names of the classes, one per line")
+        Path | None,
+        _make_setting("File with the names of the classes: one per line, numbered, or JSON"),
     ] = None,
     boxes: Annotated[
         str | None,

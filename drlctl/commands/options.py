@@ -115,7 +115,7 @@ NodeDataOption = Annotated[
         metavar="NAME=PATH",
         help=(
             "A data set that training jobs may use on this machine, and its name: a folder with a"
-            " subfolder for each class, a .npz file, or dataset:MODULE:FACTORY for a torch"
+            " subfolder for each class, a .csv or .npz file, or dataset:MODULE:FACTORY for a torch"
             " Dataset. May be repeated [default: only digits]."
         ),
     ),
@@ -213,7 +213,7 @@ SamplesOption = Annotated[
         help=(
             "About 100 typical inputs, without labels, from which smaller variants of the model are"
             " built and tested: a folder of images or WAV files, a .txt file with one text per"
-            " line, or an .npz file [default: those given earlier]."
+            " line, or a .csv or .npz file [default: those given earlier]."
         ),
     ),
 ]

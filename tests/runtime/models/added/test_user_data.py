@@ -4,11 +4,15 @@ from __future__ import annotations
 
 from pathlib import Path
 
+import numpy as np
 import onnx
 import pytest
 from PIL import Image
 
+from drlctl.client.request_inputs import to_input
+from drlctl.runtime.artifacts.manifest import load_manifest
 from drlctl.runtime.models.added.spec import add_spec
+from drlctl.runtime.models.build import build_spec
 from drlctl.runtime.models.datasets.sample import examples_of
 from drlctl.runtime.models.spec.options import ModelOptions, Settings
 
@@ -45,3 +49,16 @@ def test_subfolders_of_classes_are_no_classes(tmp_path: Path) -> None:
         Image.new("RGB", (8, 8)).save(tmp_path / "data" / name / "0.png")
     options = ModelOptions(data=str(tmp_path / "data"), settings=Settings(preprocess="imagenet"))
     assert examples_of(add_spec(save_graph(tmp_path, graph), options))[0] == ("a", "b", "c")
+
+
+def test_a_text_file_is_a_request(tmp_path: Path) -> None:
+    file = save_graph(tmp_path, "(string[1] x) => (string[1] y) { y = Identity(x) }")
+    np.savez(tmp_path / "a.npz", x=np.array(["one"]))
+    manifest = load_manifest(
+        build_spec(add_spec(file, ModelOptions(example=str(tmp_path / "a.npz"))))
+    )
+    (tmp_path / "a.txt").write_text("très bon\r\n", encoding="utf-16")
+    (from_file,), (typed,) = (
+        to_input(data, manifest).tensors for data in (tmp_path / "a.txt", "très bon")
+    )
+    np.testing.assert_array_equal(from_file, typed)
