@@ -59,7 +59,8 @@ def command(
     PPO learns from random weights, and is compared with the baselines in the simulator. Then it
     runs on live nodes through calm, a load spike, a shrinking link and an outage, as do the best
     baseline and four ways to serve without drlctl. The default scenario is an illustration with 8x8
-    digits. For your own network and images, run `drlctl demo net.onnx --samples IMAGES`. The exit
+    digits. For your own network and images, run `drlctl demo net.onnx --preprocess NAME --samples
+    IMAGES`. The exit
     code is 1 if a live episode failed.
     """
     from drlctl.envs.scenario import load_scenario

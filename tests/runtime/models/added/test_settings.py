@@ -354,7 +354,7 @@ def test_accuracy_near_chance_is_a_warning(tmp_path: Path) -> None:
             "--bgr",
         )
     )
-    assert add(classifier(tmp_path), data=images, colours="bgr").manifest.warnings == ()
+    assert add(classifier(tmp_path), data=images, colours="bgr", **PLAIN).manifest.warnings == ()
 
 
 def test_logits_that_look_like_probabilities_are_a_warning(tmp_path: Path) -> None:
