@@ -6,6 +6,7 @@ so that `--help` is quick.
 
 from __future__ import annotations
 
+import contextlib
 import copy
 import os
 import sys
@@ -39,6 +40,7 @@ from drlctl.commands import (
     up,
 )
 from drlctl.console.exit_codes import report as report_error
+from drlctl.console.output import ProgressLine
 from drlctl.runtime.host.passwords import hide_passwords
 from drlctl.runtime.host.signals import Terminated, raise_on_signal
 
@@ -65,6 +67,8 @@ RENAMED_COMMANDS = {
     "report": "evaluate --report RUN",
 }
 """Commands of earlier versions, and their successors."""
+SERVERS = ("join", "serve", "frigate")
+"""Commands that serve in their own process, and have a log in place of progress."""
 
 
 class Commands(TyperGroup):
@@ -214,8 +218,15 @@ def options(
 def run() -> None:
     """Run this process's command line.
 
-    The commands that restart a machine skip the parser, whose imports would delay it by a quarter.
+    No command is silent for long: a wait that has no name of its own shows as "working".
     """
+    is_server = any(word in SERVERS for word in sys.argv[1:2])
+    with contextlib.nullcontext() if is_server else ProgressLine("working"):
+        _run_command()
+
+
+def _run_command() -> None:
+    """The commands that restart a machine skip the parser, whose imports take a quarter longer."""
     try:
         match sys.argv[1:]:
             case ["init"]:

@@ -8,7 +8,7 @@ from typing import Annotated
 import typer
 
 from drlctl.commands.options import JsonOption
-from drlctl.console.output import print_json, print_table, print_text
+from drlctl.console.output import ProgressLine, pause_progress, print_json, print_table, print_text
 from drlctl.runtime.host.extras import make_install_command
 
 
@@ -34,13 +34,15 @@ def command(
     if install and as_json:
         raise typer.BadParameter("--install prints no JSON; leave out --json")
     if install:
-        raise typer.Exit(subprocess.call(make_install_command(*extras or [""])))
+        with pause_progress():
+            raise typer.Exit(subprocess.call(make_install_command(*extras or [""])))
     if extras:
         raise typer.BadParameter(f"to install {' '.join(extras)}, add --install")
 
     from drlctl.workflows.doctor import examine, is_fit
 
-    checks = examine()
+    with ProgressLine("trying each installed feature"):
+        checks = examine()
     if as_json:
         print_json({"fit": is_fit(checks), "checks": checks})
     else:

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
-from drlctl.console.output import print_text
+from drlctl.console.output import ProgressLine, pause_progress, print_text
 
 if TYPE_CHECKING:
     from drlctl.operate.services import Unit
@@ -56,7 +56,8 @@ def command(
     to_delete = list(filter(_has_state, folders)) if uninstall else []
     if to_delete and not yes:
         listed = " and ".join(map(str, to_delete))
-        typer.confirm(f"Delete all keys and releases in {listed}?", abort=True)
+        with pause_progress():
+            typer.confirm(f"Delete all keys and releases in {listed}?", abort=True)
 
     for unit in units:
         systemd_units.disable(unit)
@@ -97,7 +98,8 @@ def _stop_commands(folder: Path) -> int:
     from drlctl.site.folder import NODE_NAME, UP_NAME, is_occupied, is_served
 
     places = {folder / UP_NAME: "`drlctl up`", folder: f"the processes of {folder}"}
-    stopped = list(filter(stop_command, places))
+    with ProgressLine("waiting for the nodes to finish their requests"):
+        stopped = list(filter(stop_command, places))
     for place in stopped:
         print_text(f"stopped {places[place]}")
 

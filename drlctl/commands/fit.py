@@ -318,7 +318,8 @@ def _release(site: Path, version: TrainedVersion | None, *, canary: bool) -> Non
         raise typer.BadParameter("this run has trained no model", param_hint="--release")
 
     mode: RolloutMode = "trial" if canary else "direct"
-    release, order = release_trained(site, version, mode, note)
+    with ProgressLine("making the release"):
+        release, order = release_trained(site, version, mode, note)
     note(f"release {release.number}: {release.label}")
     end = follow(site, order, note)
     if end.result == "withdrawn":
@@ -344,7 +345,7 @@ def run_and_show(
 
     unfinished: list[FitRun] = []
     try:
-        with ProgressLine() as progress:
+        with ProgressLine("loading torch, the network and the data") as progress:
             run = start(progress=progress, on_unfinished=unfinished.append)
     except BaseException:
         for ended_early in unfinished:
@@ -354,7 +355,7 @@ def run_and_show(
         raise
     folder = RunFolder(Path(run.folder))
     try:
-        with ProgressLine() as progress:
+        with ProgressLine("building the new version") as progress:
             trained = make_version(run, progress) if build else None
     finally:  # the job's results are there even if the build fails
         show_run(folder, wide=wide, as_json=as_json)

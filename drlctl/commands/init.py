@@ -231,12 +231,13 @@ def _write_site(
 
     new, record = founding.leave_out_repeated(folder, given, note)
     change = _prepare_models(folder, new)
-    with ProgressLine() as progress:
+    with ProgressLine("preparing the site") as progress:
         release = founding.plan_release(folder, change, new.bundle, progress, note)
 
     founding.prepare_site(folder, listen, http, hosts or ())
     if release is not None:
-        release()
+        with ProgressLine("making the release"):
+            release()
     save_init_record(folder, record)
 
 

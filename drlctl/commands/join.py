@@ -27,7 +27,7 @@ from drlctl.commands.options import (
     parse_named_paths,
     read_backend,
 )
-from drlctl.console.output import note
+from drlctl.console.output import ProgressLine, note
 from drlctl.runtime.errors import InvalidConfig
 from drlctl.runtime.host.imports import import_for_good
 
@@ -171,7 +171,8 @@ def command(
             _install_service(folder, starts=False)
         return
 
-    machine = _enrol(folder, arguments, needs_node=service or given != NodeOptions())
+    with ProgressLine("joining the site") if token else contextlib.nullcontext():
+        machine = _enrol(folder, arguments, needs_node=service or given != NodeOptions())
     if service:
         _install_service(folder, starts=True)
         _print_verdict(folder, machine)

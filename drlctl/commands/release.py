@@ -23,7 +23,7 @@ from drlctl.commands.options import (
 from drlctl.commands.rollout_text import WaitOption, follow_order, print_releases
 from drlctl.commands.targets import prepare_change
 from drlctl.console.completion import complete_bundle, complete_model, complete_policy
-from drlctl.console.output import note, print_json, print_text
+from drlctl.console.output import ProgressLine, note, print_json, print_text
 
 if TYPE_CHECKING:
     from drlctl.operate.founding import Change
@@ -156,18 +156,19 @@ def command(
     needs_canary = canary and any((bundle, policy, not is_resampled))
     policies = [ModelPolicy(load_bundle(bundle))] if bundle is not None else []
     policy_specs = _make_policy_specs(policy, site, folders)
-    release, order = publish(
-        site,
-        folders,
-        policies,
-        "trial" if needs_canary else "direct",
-        remove or (),
-        site_config=change.scenario,
-        settings=change.settings,
-        policy_specs=policy_specs,
-        force=force,
-        tell=note,
-    )
+    with ProgressLine("making the release"):
+        release, order = publish(
+            site,
+            folders,
+            policies,
+            "trial" if needs_canary else "direct",
+            remove or (),
+            site_config=change.scenario,
+            settings=change.settings,
+            policy_specs=policy_specs,
+            force=force,
+            tell=note,
+        )
     note(f"release {release.number}: {release.label}")
     follow_order(site, order, wait=wait, as_json=as_json)
 
@@ -240,7 +241,8 @@ def _find_model_folder(name: str) -> Path:
 
     if (Path(name) / MANIFEST_NAME).is_file():
         return Path(name)
-    return ensure_trained_model(name)
+    with ProgressLine() as progress:
+        return ensure_trained_model(name, progress)
 
 
 def _make_policy_specs(policy: str, site: Path, folders: list[Path]) -> dict[str, str]:

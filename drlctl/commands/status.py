@@ -14,7 +14,7 @@ import msgspec
 import typer
 
 from drlctl.commands.options import JsonOption
-from drlctl.console.output import print_json, print_line, print_text
+from drlctl.console.output import pause_progress, print_json, print_line, print_text
 
 if TYPE_CHECKING:
     from drlctl.operate.status import SystemStatus
@@ -57,7 +57,7 @@ def command(
     addresses, keys = ({one: one for one in address}, "") if address else find_processes()
     with Context(keys) as context, closing(Questions(context, addresses)) as questions:
         if watch:
-            with suppress(KeyboardInterrupt):
+            with suppress(KeyboardInterrupt), pause_progress():
                 _watch(questions.ask, as_json=as_json)
             return
         status = questions.ask()

@@ -10,23 +10,14 @@ import contextlib
 import sys
 import time
 from collections.abc import Iterable
-from typing import TYPE_CHECKING
 
 import msgspec
 
+from drlctl.console.status_line import StatusLine, Wait
 from drlctl.experiments.output.report import Grid, Report
 from drlctl.experiments.output.terminal import print_grid, print_lines, print_report, wrap_line
 from drlctl.runtime.host.safe_text import make_printable
 from drlctl.runtime.storage.files import encode_json
-
-if TYPE_CHECKING:
-    from rich.progress import Progress
-
-PLAIN_PARTS = 4
-"""Without a terminal, a line of progress is printed for each of this many parts of the work."""
-PLAIN_PERIOD_S = 30.0
-"""Without a terminal, a line of progress is also printed when this time has passed."""
-REFRESH_PERIOD_S = 0.2
 
 
 def print_json(value: object) -> None:
@@ -77,76 +68,32 @@ def note(*lines: str) -> None:
             sys.stderr.flush()
 
 
-class ProgressLine:
-    """A `Progress` callback for a `with` block.
+_STATUS_LINE = StatusLine(note)
 
-    It draws a bar with the time left on stderr. Without a terminal, it prints a few plain lines.
+
+class ProgressLine:
+    """A `Progress` callback for a `with` block, which shows on stderr that the block is at work.
+
+    `step` names the work until the first call. It appears when the command has been silent for a
+    moment, so a block that cannot measure its progress need not call at all.
     """
 
-    def __init__(self) -> None:
-        self._progress: Progress | None = None
-        self._last_part = -1
-        self._last_at_s = 0.0
+    def __init__(self, step: str = "") -> None:
+        self._wait = Wait(step)
+        self._showing = _STATUS_LINE.show(self._wait)
 
     def __enter__(self) -> ProgressLine:
-        if sys.stderr.isatty():
-            self._progress = _make_bar()
-            self._progress.add_task("", total=1.0)
+        self._showing.__enter__()
         return self
 
     def __exit__(self, *exc: object) -> None:
-        if self._progress is not None:
-            self._progress.stop()
+        self._showing.__exit__(None, None, None)
 
-    def __call__(self, step: str, share: float) -> None:
-        """Show the current step and the share of the whole that is done, in [0, 1]."""
-        since_s = time.monotonic() - self._last_at_s
-        part = int(share * PLAIN_PARTS)
-        if self._progress is not None:
-            self._progress.start()  # only now, so that a question before it has the terminal
-            self._progress.update(
-                self._progress.task_ids[0], description=make_printable(step), completed=share
-            )
-            if since_s < REFRESH_PERIOD_S:
-                return
-            self._progress.refresh()
-        elif part > self._last_part or since_s >= PLAIN_PERIOD_S:
-            note(f"  {share:4.0%} {step}")
-        else:
-            return
-
-        self._last_part = part
-        self._last_at_s = time.monotonic()
+    def __call__(self, step: str, share: float | None = None) -> None:
+        """Show the current step and, if it is known, the completed share, in [0, 1]."""
+        _STATUS_LINE.advance(self._wait, step, share)
 
 
-def _make_bar() -> Progress:
-    """A bar that is drawn only when there is progress.
-
-    A thread that draws would disturb the latencies that this process measures.
-    """
-    from rich.console import Console
-    from rich.progress import (
-        BarColumn,
-        Progress,
-        TaskProgressColumn,
-        TextColumn,
-        TimeRemainingColumn,
-    )
-    from rich.table import Column
-
-    return Progress(
-        BarColumn(bar_width=20),
-        TaskProgressColumn(),
-        TimeRemainingColumn(),
-        TextColumn(
-            "{task.description}",
-            markup=False,
-            table_column=Column(no_wrap=True, overflow="ellipsis", ratio=1),
-        ),
-        console=Console(stderr=True),
-        auto_refresh=False,
-        transient=True,
-        expand=True,
-        redirect_stdout=False,
-        speed_estimate_period=300.0,
-    )
+def pause_progress() -> contextlib.AbstractContextManager[None]:
+    """Show no progress in a block that serves, or that leaves the terminal to someone else."""
+    return _STATUS_LINE.show(Wait(None))

@@ -7,6 +7,7 @@ import queue
 import time
 from collections.abc import Callable, Iterable
 
+from drlctl.console.output import pause_progress
 from drlctl.runtime.errors import SystemFailure
 from drlctl.runtime.host.child import Process
 from drlctl.runtime.host.logs import log_state
@@ -66,7 +67,7 @@ def keep_running(processes: Iterable[Process], on_ready: Callable[[], None]) -> 
     restarters = [Restarter(process) for process in processes]
     # An Event has a lock, which a signal handler must not take.
     stops: queue.SimpleQueue[None] = queue.SimpleQueue()
-    with stop_on_signals(lambda: stops.put(None)):
+    with stop_on_signals(lambda: stops.put(None)), pause_progress():
         on_ready()
         while True:
             with contextlib.suppress(queue.Empty):

@@ -11,6 +11,7 @@ from contextlib import ExitStack
 from pathlib import Path
 from typing import NamedTuple
 
+from drlctl.console.output import ProgressLine
 from drlctl.operate.restarts import keep_running
 from drlctl.runtime.errors import InvalidConfig
 from drlctl.runtime.host.child import Process
@@ -72,14 +73,13 @@ def start_unit(unit: Unit, logs: Path | None = None, *, waits: bool = True) -> P
     It logs into the folder `logs`, or else to stderr. Raises SystemFailure.
     """
     log = logs / f"{unit.name}.log" if logs else None
-    return Process(
-        [*unit.command, "--exit-with-parent"],
-        unit.name,
-        START_S,
-        log,
-        shows_log=not logs,
-        waits=waits,
-    )
+    command = [*unit.command, "--exit-with-parent"]
+    with _show_start(unit):
+        return Process(command, unit.name, START_S, log, shows_log=not logs, waits=waits)
+
+
+def _show_start(unit: Unit) -> ProgressLine:
+    return ProgressLine(f"starting {unit.name}")
 
 
 def run_units(
@@ -97,7 +97,8 @@ def run_units(
         if first is not None:
             early = start_unit(first, waits=False)
             stack.callback(early.stop)
-            early.wait_for_output(HEAD_START_S)
+            with _show_start(first):
+                early.wait_for_output(HEAD_START_S)
 
         units = prepare()
         if first not in units:  # the node was removed from the site
@@ -106,7 +107,8 @@ def run_units(
         for unit in units:
             processes.append(early if unit == first else start_unit(unit, waits=False))
             stack.callback(processes[-1].stop)
-            processes[-1].wait_until_ready()
+            with _show_start(unit):
+                processes[-1].wait_until_ready()
         keep_running(processes, on_ready)
 
 

@@ -5,12 +5,13 @@ from __future__ import annotations
 import operator
 import time
 from collections.abc import Iterator, Mapping
-from contextlib import closing
+from contextlib import closing, nullcontext
 from threading import Event
 
 import msgspec
 from msgspec.structs import replace
 
+from drlctl.console.output import ProgressLine
 from drlctl.monitoring.health import blame, group_problems, judge_node
 from drlctl.monitoring.route_map import build_route_map
 from drlctl.runtime.errors import MalformedMessage, OtherVersion
@@ -180,7 +181,11 @@ def wait_for_verdicts(
     """
     until_s = time.monotonic() + VERDICT_S
     pause = stop or Event()
-    with Context(keys) as context, closing(Questions(context, {address: address})) as questions:
+    with (
+        ProgressLine("measuring the models on the nodes") if stop is None else nullcontext(),
+        Context(keys) as context,
+        closing(Questions(context, {address: address})) as questions,
+    ):
         while not pause.is_set():
             status = questions.ask(REPLY_TIMEOUT_S if stop is None else VERDICT_LOOK_S)
             if stop is not None and not status.nodes:  # the node is still loading its models

@@ -18,6 +18,7 @@ from pathlib import Path
 
 import onnxruntime
 
+from drlctl.console.output import ProgressLine, pause_progress
 from drlctl.operate.services import Unit
 from drlctl.runtime.config.code_files import list_code_files
 from drlctl.runtime.errors import SystemFailure
@@ -168,7 +169,7 @@ def _restart(name: str) -> None:
     """Restart a unit. If it does not start, show its log, which has the reason."""
     began_s = time.time()
     try:
-        _run_as_root("systemctl", "restart", "--quiet", name)
+        _run_as_root("systemctl", "restart", "--quiet", name, step=f"starting {name}")
     except SystemFailure as exc:
         _run_as_root(
             "journalctl",
@@ -184,10 +185,16 @@ def _restart(name: str) -> None:
         ) from exc
 
 
-def _run_as_root(*command: str, text: str = "") -> None:
+def _run_as_root(*command: str, text: str = "", step: str = "") -> None:
+    """Run a command with `text` as its input.
+
+    `step` is shown as progress. Give it only just after another command, because sudo may otherwise
+    ask for a password.
+    """
     command = command if get_user_id() == 0 else ("sudo", *command)
     try:
-        subprocess.run(command, input=text, text=True, check=True)
+        with ProgressLine(step) if step else pause_progress():
+            subprocess.run(command, input=text, text=True, check=True)
     except (OSError, subprocess.CalledProcessError) as exc:
         raise SystemFailure(f"`{shlex.join(command)}` has failed") from exc
 

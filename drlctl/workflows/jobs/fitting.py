@@ -17,7 +17,7 @@ import msgspec
 import numpy as np
 from msgspec.structs import replace
 
-from drlctl.console.output import note
+from drlctl.console.output import ProgressLine, note
 from drlctl.envs.scenario import Scenario
 from drlctl.experiments.results.runs import JOBS_NAME, RunFolder, create_run, lock_run, open_run
 from drlctl.experiments.studies.fit.run import FitLedger, FitRun
@@ -292,8 +292,9 @@ def _run_jobs(
         write_json(folder.path / JOBS_NAME, kept)
         ledger = FitLedger(folder, tuple(kept), scenario.topology.describe_emulation())
         with _tell_if_unfinished(ledger, on_unfinished):
+            with ProgressLine() as building:
+                model_dirs = ensure_models(scenario.models, building)
             progress("starting nodes", 0.0)
-            model_dirs = ensure_models(scenario.models)
             with launch_nodes(
                 scenario.topology,
                 *model_dirs,

@@ -6,7 +6,7 @@ import sys
 
 import typer
 
-from drlctl.console.output import note
+from drlctl.console.output import note, pause_progress
 from drlctl.runtime.errors import InvalidConfig
 from drlctl.runtime.models.spec.preprocessing import (
     PRESETS,
@@ -36,7 +36,8 @@ def ask_preprocessing(lack: UnknownPreprocessing) -> str:
         f" {name_missing(lack.missing)}.",
         *(f"  {name:10} {meaning}" for name, meaning in choices.items()),
     )
-    return str(typer.prompt("--preprocess", value_proc=_check_answer, err=True))
+    with pause_progress():
+        return str(typer.prompt("--preprocess", value_proc=_check_answer, err=True))
 
 
 def _check_answer(answer: str) -> str:

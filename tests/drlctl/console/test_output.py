@@ -7,18 +7,28 @@ import json
 import math
 import re
 import sys
+import time
 
 import pytest
 
-from drlctl.console import output
+from drlctl.console import status_line
 from drlctl.console.exit_codes import EXIT_CODES, report
-from drlctl.console.output import ProgressLine, note, print_json, print_line, print_text
+from drlctl.console.output import (
+    ProgressLine,
+    note,
+    pause_progress,
+    print_json,
+    print_line,
+    print_text,
+)
+from drlctl.console.status_line import ERASE, StatusLine, Wait
 from drlctl.experiments.output.report import Grid
 from drlctl.experiments.output.terminal import print_grid
 from drlctl.http_server.server import parse_host_port
 from drlctl.runtime.errors import InvalidBundle, InvalidConfig, MissingExtra, PeerLost
 from drlctl.runtime.host.extras import EXTRAS, require
 from drlctl.runtime.host.signals import Terminated
+from tests.support.live.processes import until
 
 HOSTILE = "Bär\x1b]0;title\x07\x9b2J\u202e[/bold]\r\nforged"
 
@@ -57,7 +67,7 @@ def test_progress_on_a_terminal_is_one_bar_with_the_time_left(
 ) -> None:
     """It is as wide as the terminal, and gone at the end."""
     terminal = terminal_on_stderr(monkeypatch)
-    monkeypatch.setattr(output, "REFRESH_PERIOD_S", 0.0)  # every call draws
+    monkeypatch.setattr(status_line, "REFRESH_PERIOD_S", 0.0)  # every call draws
     with ProgressLine() as line:
         for share in (0.1, 0.2, 0.3, 0.4, 0.5):
             line("a long step [bold] " + "word " * 40, share)
@@ -66,11 +76,56 @@ def test_progress_on_a_terminal_is_one_bar_with_the_time_left(
         re.sub(r"\x1b\[[0-9;?]*[a-zA-Z]", "", terminal.getvalue()).replace("\r", "\n").splitlines()
     )
     assert any(
-        re.search(r" \d0% \d:\d\d:\d\d a long step \[bold\] word.*… *$", text) for text in lines
+        re.search(r" \d0% \d:\d\d:\d\d a long step \[bold\] word.*\.\.\.$", text) for text in lines
     ), lines
     assert all(any(f" {percent}% " in text for text in lines) for percent in (10, 20, 30, 40, 50))
     assert all(len(text) <= 80 for text in lines)
     assert terminal.getvalue().endswith("\x1b[2K")
+
+
+def test_a_silent_block_shows_its_step_by_itself(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Other output erases the line first, also on stdout, which gets nothing else."""
+    terminal = terminal_on_stderr(monkeypatch)
+    stdout = io.StringIO()
+    monkeypatch.setattr(sys, "stdout", stdout)
+    monkeypatch.setattr(status_line, "SILENT_S", 0.0)
+    with ProgressLine("loading the model"):
+        until(lambda: "loading the model (" in terminal.getvalue())
+        monkeypatch.setattr(status_line, "SILENT_S", math.inf)
+        print_json([])
+        assert terminal.getvalue().endswith(ERASE)
+    assert stdout.getvalue().strip() == "[]"
+    assert (sys.stdout, sys.stderr) == (stdout, terminal)
+
+
+def test_a_log_shows_the_innermost_wait_after_two_seconds_and_then_every_ten(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    """A wait that has no step yet leaves that to the one around it."""
+    monkeypatch.setattr(status_line, "LOOK_S", 3600.0)
+    told: list[str] = []
+    line = StatusLine(told.append)
+    with line.show(Wait("working")), line.show(Wait("starting")), line.show(Wait("")):
+        began_at_s = time.monotonic()
+        told_after_s = []
+        for waited_s in range(0, 30, 2):
+            line.look(began_at_s + waited_s * 1.001)
+            told_after_s += [waited_s] * (len(told) - len(told_after_s))
+    assert told_after_s == [2, 12, 22]
+    assert all(re.fullmatch(r"  starting \(\d+ s\)", text) for text in told)
+
+
+def test_a_pause_leaves_the_terminal_to_others(monkeypatch: pytest.MonkeyPatch) -> None:
+    """A question or a password prompt is not drawn over."""
+    terminal = terminal_on_stderr(monkeypatch)
+    monkeypatch.setattr(status_line, "REFRESH_PERIOD_S", 0.0)
+    with ProgressLine() as progress:
+        progress("building", 0.1)
+        with pause_progress():
+            progress("building", 0.2)
+            assert terminal.getvalue().endswith(f"building\r{ERASE}")
+        progress("building", 0.3)
+    assert re.findall(r"\d+%", terminal.getvalue()) == ["10%", "30%"]
 
 
 def test_notes_are_wrapped_on_a_terminal(monkeypatch: pytest.MonkeyPatch) -> None:
