@@ -81,7 +81,7 @@ def score_baselines(site: SiteSpec) -> dict[str, BaselineScore]:
         num_real = sum(device.node.counters["slo_on_time"] for device in play(site, tier))
         return BaselineScore(percent_per_request * num_estimated, percent_per_request * num_real)
 
-    totals = [device.slo.comparison for device in play(site)]
+    totals = [each for device in play(site) for each in device.slo.totals]
     return {
         "device only": score(sum(each.num_device_only for each in totals), DEVICE),
         "server only": score(sum(each.num_server_only for each in totals), EDGE),

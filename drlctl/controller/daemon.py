@@ -130,7 +130,9 @@ class Daemon:
         self._registry = Registry(site)
         self._recorder = Recorder(get_measured_dir(site))
         self._source = ReleaseSource(site)
-        self._supervisor = Supervisor(self._source.first, self.metrics, self._recorder)
+        self._supervisor = Supervisor(
+            self._source.first, self.metrics, self._recorder, self._source.read_limits()
+        )
         self._other_versions = OtherVersions("the controller")
         self._shares = TimeShares()
         self._relay = Relay()

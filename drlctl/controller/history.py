@@ -1,27 +1,36 @@
-"""A controller's recent past, for its dashboard: the last requests, figures and events."""
+"""A controller's recent past, for its dashboard: the last requests, figures and events.
+
+Each request counts under the *setup* that it arrived in: the SLO, and the policies of its release.
+That holds however late it ends or is reported.
+
+Times named `at_s` are those of the monotonic clock, so that setting the host's clock changes no
+figure. Times named `unix_s` are seconds since 1970, and serve only as labels.
+"""
 
 from __future__ import annotations
 
 import itertools
 import time
-from collections import Counter, deque
+from collections import Counter, defaultdict, deque
 from collections.abc import Callable, Collection
 from statistics import median
 from typing import Generic, NamedTuple, TypeVar
 
 import msgspec
-import numpy as np
 
 from drlctl.controller.candidate import LoadedRelease
 from drlctl.controller.decision_text import DecisionText, describe_reported
 from drlctl.controller.figures import (
     Counts,
-    build_histograms,
+    Tally,
+    Terms,
+    build_tally,
     count_ended,
     find_percentiles_s,
     read_totals,
     subtract_counts,
     sum_counts,
+    sum_tallies,
 )
 from drlctl.controller.roster import ReportingDevice
 from drlctl.envs.cost.speeds import TierSpeed
@@ -34,8 +43,10 @@ STEP_S, SPAN_S = 2, 600
 MAX_REQUESTS = 2000
 MAX_MISSED = 50
 MAX_REPORTS = 10_000
-MAX_TOTALS = 10_000
+MAX_COUNTED_DEVICES = 10_000
 """Most devices whose last totals are kept: five times as many as may report at once."""
+MAX_RELEASES = 8
+"""Most releases that are kept for the requests that they have decided."""
 MAX_EVENTS = 50
 MAX_ACTIONS = 6
 
@@ -51,13 +62,40 @@ class DecisionBasis(NamedTuple):
     """The drift of all models of the device."""
 
 
+class Setup(NamedTuple):
+    """The SLO and the policies. Figures of different setups do not belong together."""
+
+    slo_s: float
+    policies: tuple[tuple[str, str, str], ...]
+    """Each model, the name of its policy, and when that was trained, if it was."""
+
+    @property
+    def policy_names(self) -> dict[str, str]:
+        """Model -> the name of its policy."""
+        return {model: name for model, name, _ in self.policies}
+
+
+class Period(NamedTuple):
+    """The time since the setup last changed."""
+
+    setup: Setup
+    began_at_s: float
+    began_unix_s: float
+    is_first: bool
+    """Whether it began with the controller, which knows almost nothing of earlier requests."""
+
+
 class Request(NamedTuple):
     """An ended request."""
 
     number: int
     at_s: float
-    """When it was reported, in seconds since 1970."""
+    """When it was reported."""
+    unix_s: float
+    """When it arrived; without an origin, as if it had ended when it was reported."""
     device: str
+    setup: Setup | None
+    """None if the controller does not have its release."""
     ended: Ended
     cost: float
     origin: DecisionOrigin | None
@@ -93,22 +131,27 @@ class Point(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class RangeFigures(msgspec.Struct, frozen=True, kw_only=True):
-    """The figures of the last points that have the present SLO and policies."""
+    """The figures of the requests in a time range that had the present setup."""
 
-    since_s: float
-    """They cover the points after this time."""
-    is_cut_short: bool
-    """Whether the range has earlier points, with another SLO or policy."""
-    started_at_s: float
-    """When the controller started. It knows almost nothing of the requests before that."""
+    slo_s: float
+    policies: dict[str, str]
+    """Model -> the name of its policy."""
+    since_unix_s: float | None
+    """When the setup began; None if that was before the range."""
+    is_since_start: bool
+    """Whether it began with the controller."""
     counts: Counts
+    num_left_out: int
+    """The requests of other setups that were counted since then, such as those of a canary."""
+    num_labelled: int
+    num_wrong: int
     latencies_s: list[float]
 
 
 class Event(msgspec.Struct, frozen=True):
     """A change of the system's state."""
 
-    at_s: float
+    unix_s: float
     text: str
 
 
@@ -167,9 +210,13 @@ class History:
     One thread adds to it, and others may read.
     """
 
-    def __init__(self, clock: Callable[[], float] = time.time) -> None:
+    def __init__(
+        self, loaded: LoadedRelease, slo_s: float, clock: Callable[[], float] = time.monotonic
+    ) -> None:
         self.clock = clock
-        self._started_at_s = clock()
+        self.period = Period(_find_setup(loaded, slo_s), clock(), time.time(), is_first=True)
+        self.releases = {loaded.release.number: loaded}
+        """The last releases that devices may have used, by number."""
         self._numbers = itertools.count(1)
         self.requests = FairLog[Request](MAX_REQUESTS)
         self.latest: deque[Request] = deque(maxlen=MAX_REQUESTS)
@@ -177,11 +224,14 @@ class History:
         self.missed = FairLog[Request](MAX_MISSED)
         """Misses are rare, and are kept longer."""
         self.events = FairLog[Event](MAX_EVENTS)
-        self._steps: deque[tuple[Point, np.ndarray]] = deque(maxlen=SPAN_S // STEP_S)
-        """The points of the timeline, each with its latency histograms."""
+        self._steps: deque[tuple[Point, dict[Setup | None, Tally]]] = deque(maxlen=SPAN_S // STEP_S)
+        """The points of the timeline, each with the figures of each setup."""
+        self._new_requests: deque[Request] = deque(maxlen=MAX_REQUESTS)
+        self._new_counts = defaultdict[Setup | None, Counts](Counts)
+        """With `_new_requests`, all that was reported since the last point."""
         self._counts: deque[tuple[float, Counts]] = deque(maxlen=MAX_REPORTS)
         """The time of each recent report, and what it has added."""
-        self._totals: dict[str, tuple[str, Counts | None]] = {}
+        self._totals: dict[str, tuple[str, dict[Terms, Counts] | None]] = {}
         """Device id -> the process and the totals of its last report, the oldest first.
 
         They outlast a silent device, so that the requests of an outage count when it is back.
@@ -192,6 +242,19 @@ class History:
         """The timeline."""
         return [point for point, _ in self._steps.copy()]
 
+    def keep(self, loaded: LoadedRelease) -> None:
+        """Remember a release that devices may use from now on."""
+        number = loaded.release.number
+        others = [each for each in self.releases.items() if each[0] != number]
+        self.releases = dict([*others, (number, loaded)][-MAX_RELEASES:])
+
+    def follow(self, loaded: LoadedRelease, slo_s: float) -> None:
+        """This release and this SLO are in use. If that is another setup, the figures restart."""
+        self.keep(loaded)
+        setup = _find_setup(loaded, slo_s)
+        if setup != self.period.setup:
+            self.period = Period(setup, self.clock(), time.time(), is_first=False)
+
     def add(
         self,
         device: str,
@@ -201,9 +264,20 @@ class History:
         basis: DecisionBasis | None = None,
     ) -> None:
         """A request has ended."""
-        request = Request(next(self._numbers), self.clock(), device, ended, cost, origin, basis)
+        request = Request(
+            number=next(self._numbers),
+            at_s=self.clock(),
+            unix_s=time.time() - (ended.latency_s if origin is None else origin.age_s),
+            device=device,
+            setup=self._get_setup(Terms(ended.release, ended.slo_s)),
+            ended=ended,
+            cost=cost,
+            origin=origin,
+            basis=basis,
+        )
         self.requests.add(device, request)
         self.latest.append(request)
+        self._new_requests.append(request)
         if ended.status != "ok":
             self.missed.add(device, request)
 
@@ -212,43 +286,68 @@ class History:
         totals = read_totals(report)
         instance, earlier = self._totals.pop(device_id, ("", None))
         self._totals[device_id] = report.condition.instance, totals
-        if len(self._totals) > MAX_TOTALS:
+        if len(self._totals) > MAX_COUNTED_DEVICES:
             del self._totals[next(iter(self._totals))]
 
         if totals is not None and earlier is not None and instance == report.condition.instance:
-            added = subtract_counts(totals, earlier)
+            for terms, counts in totals.items():
+                self._add_counts(terms, subtract_counts(counts, earlier.get(terms, Counts())))
         else:  # the first report of a process, or a version without totals
-            added = count_ended(report.ended)
-        self._counts.append((self.clock(), added))
+            for ended in report.ended:
+                self._add_counts(Terms(ended.release, ended.slo_s), count_ended([ended]))
 
-    def sum_counts(self, since_s: float) -> Counts:
-        """The counts of all devices that were reported after this time."""
-        return sum_counts(each for at_s, each in self._counts.copy() if at_s > since_s)
+    def _add_counts(self, terms: Terms, added: Counts) -> None:
+        if added != Counts():
+            setup = self._get_setup(terms)
+            self._counts.append((self.clock(), added))
+            self._new_counts[setup] = sum_counts([self._new_counts[setup], added])
+
+    def _get_setup(self, terms: Terms) -> Setup | None:
+        """The setup of some requests; the present one if an older device does not tell it."""
+        present = self.period.setup
+        if not terms.release:
+            return present
+        loaded = self.releases.get(terms.release)
+        if loaded is None:
+            return None
+
+        setup = _find_setup(loaded, terms.slo_s)
+        return present if setup == present else setup  # the requests share one object
+
+    def sum_recent_counts(self) -> Counts:
+        """What all devices have reported in the last RECENT_S."""
+        since_s = self.clock() - RECENT_S
+        return sum_counts(counts for at_s, counts in self._counts.copy() if at_s > since_s)
 
     def summarise(self, range_s: float) -> RangeFigures:
-        """The figures of the last `range_s`. A new SLO or policy starts a new count."""
-        since_s = self.clock() - range_s
-        steps = [(point, each) for point, each in self._steps.copy() if point.at_s > since_s]
-        settings = [(point.slo_s, point.policies) for point, _ in steps]
-        outdated = [index for index, each in enumerate(settings) if each != settings[-1]]
-        if outdated:
-            # The point of the change has requests from before it.
-            since_s = steps[outdated[-1] + 1][0].at_s
-            steps = steps[outdated[-1] + 2 :]
+        """The figures of the present setup over the last `range_s`, or since it began."""
+        period = self.period
+        range_began_at_s = self.clock() - range_s
+        since_s = max(range_began_at_s, period.began_at_s)
+        steps = [tallies for point, tallies in self._steps.copy() if point.at_s > since_s]
 
-        counts = sum_counts(point.counts for point, _ in steps)
-        histograms = sum((each for _, each in steps), start=build_histograms((), Counts()))
+        own = sum_tallies([tallies[period.setup] for tallies in steps if period.setup in tallies])
+        others = sum_counts(
+            tally.counts
+            for tallies in steps
+            for setup, tally in tallies.items()
+            if setup != period.setup
+        )
         return RangeFigures(
-            since_s=since_s,
-            is_cut_short=bool(outdated),
-            started_at_s=self._started_at_s,
-            counts=counts,
-            latencies_s=find_percentiles_s(histograms, counts),
+            slo_s=period.setup.slo_s,
+            policies=period.setup.policy_names,
+            since_unix_s=period.began_unix_s if period.began_at_s > range_began_at_s else None,
+            is_since_start=period.is_first,
+            counts=own.counts,
+            num_left_out=others.num_on_time + others.num_missed,
+            num_labelled=own.num_labelled,
+            num_wrong=own.num_wrong,
+            latencies_s=find_percentiles_s(own),
         )
 
     def note(self, text: str, device: str = "") -> None:
         """An event has happened. `device`: the one that has caused it, if any."""
-        self.events.add(device, Event(self.clock(), text))
+        self.events.add(device, Event(time.time(), text))
 
     def list_recent(self) -> tuple[list[Request], float]:
         """The recent requests, the newest first, and the time that they cover.
@@ -269,13 +368,55 @@ class History:
     def extend_timeline(self, devices: Collection[ReportingDevice], loaded: LoadedRelease) -> None:
         """Add a point, if one is due and any device reports."""
         now_s = self.clock()
-        last_s = self._steps[-1][0].at_s if self._steps else 0
-        if devices and now_s // STEP_S != last_s // STEP_S:
-            requests = [request for request in self.latest if request.at_s > last_s]
-            counts = self.sum_counts(last_s)
-            point = compute_point(now_s, requests, counts, devices, loaded)
-            histograms = build_histograms([each.ended for each in requests], counts)
-            self._steps.append((point, histograms))
+        is_due = not self._steps or now_s // STEP_S != self._steps[-1][0].at_s // STEP_S
+        if not devices or not is_due:
+            return
+
+        requests = list(self._new_requests)
+        tallies = {
+            setup: build_tally(
+                [each.ended for each in requests if each.setup == setup], self._new_counts[setup]
+            )
+            for setup in {*self._new_counts, *(each.setup for each in requests)}
+        }
+        counts = sum_counts(self._new_counts.values())
+        self._steps.append((self.compute_point(requests, counts, devices, loaded), tallies))
+        self._new_requests.clear()
+        self._new_counts.clear()
+
+    def compute_point(
+        self,
+        requests: list[Request],
+        counts: Counts,
+        devices: Collection[ReportingDevice],
+        loaded: LoadedRelease,
+    ) -> Point:
+        """Summarise some requests, and the last report of each device."""
+        reports = [device.report for device in devices]
+        ended = [request.ended for request in requests]
+        uplinks = [
+            report.links[0].rate_bytes_per_s if report.links and report.nodes[1:] else 0
+            for report in reports
+        ]
+        decisions = Counter(each.decision for each in ended).most_common(MAX_ACTIONS)
+        setup = self.period.setup
+        tally = build_tally(ended, counts)
+        return Point(
+            at_s=self.clock(),
+            rate_per_s=sum(report.rate_per_s for report in reports),
+            uplink_bytes_per_s=median(uplinks or [0]),
+            slo_s=setup.slo_s,
+            policies=setup.policy_names,
+            actions=[
+                (describe_reported(decision, loaded.policies), number)
+                for decision, number in decisions
+            ],
+            num_requests=len(ended),
+            counts=counts,
+            num_labelled=tally.num_labelled,
+            num_wrong=tally.num_wrong,
+            latencies_s=find_percentiles_s(tally),
+        )
 
     def find(self, number: str) -> Request | None:
         """The request with this decimal number, if it is still kept."""
@@ -283,33 +424,11 @@ class History:
         return next((request for request in kept if str(request.number) == number), None)
 
 
-def compute_point(
-    at_s: float,
-    requests: list[Request],
-    counts: Counts,
-    devices: Collection[ReportingDevice],
-    loaded: LoadedRelease,
-) -> Point:
-    """Summarise some requests, and the last report of each device."""
-    reports = [device.report for device in devices]
-    ended = [request.ended for request in requests]
-    uplinks = [
-        report.links[0].rate_bytes_per_s if report.links and report.nodes[1:] else 0
-        for report in reports
-    ]
-    decisions = Counter(each.decision for each in ended).most_common(MAX_ACTIONS)
-    return Point(
-        at_s=at_s,
-        rate_per_s=sum(report.rate_per_s for report in reports),
-        uplink_bytes_per_s=median(uplinks or [0]),
-        slo_s=loaded.scenario.workload.deadline_s,
-        policies={model: policy.name for model, policy in loaded.policies.items()},
-        actions=[
-            (describe_reported(decision, loaded.policies), number) for decision, number in decisions
-        ],
-        num_requests=len(ended),
-        counts=counts,
-        num_labelled=sum(each.correct is not None for each in ended),
-        num_wrong=sum(each.correct is False for each in ended),
-        latencies_s=find_percentiles_s(build_histograms(ended, counts), counts),
-    )
+def _find_setup(loaded: LoadedRelease, slo_s: float) -> Setup:
+    """A release's setup. Its digests would not do, because they change with any cost model."""
+    policies = []
+    for model, policy in loaded.policies.items():
+        provenance = policy.bundle.manifest.provenance
+        is_trained = provenance.timesteps > 0 and not policy.policy_spec
+        policies.append((model, policy.name, provenance.created_at if is_trained else ""))
+    return Setup(slo_s, tuple(policies))

@@ -44,7 +44,6 @@ class ReleaseKeeper:
         """The id of the last order that was passed to the supervisor."""
         self._error = ""
         supervisor.restore(source.state)
-        supervisor.limits = source.read_limits()
         if source.state.view.candidate:
             self._resume(source.state)
 
@@ -62,7 +61,7 @@ class ReleaseKeeper:
             return
         if order.id > self._seen_id:
             self._seen_id = order.id
-            self._supervisor.limits = self._source.read_limits()
+            self._supervisor.set_limits(self._source.read_limits())
             self._thread.submit(order)
 
     def take_loaded(self) -> None:

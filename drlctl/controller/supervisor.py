@@ -43,6 +43,7 @@ from drlctl.controller.votes import MAX_PAIRS, NUM_PAIRS
 from drlctl.envs.cost.speeds import read_reported_speeds
 from drlctl.monitoring.health import blame, judge_node
 from drlctl.policy.model_policy import REFUSAL
+from drlctl.runtime.core.policy import DEFAULT_LIMITS, decode_limits
 from drlctl.runtime.host.logs import log_state
 from drlctl.runtime.messages import (
     IDLE_PERIOD_S,
@@ -93,15 +94,16 @@ class Supervisor:
         loaded: LoadedRelease,
         metrics: Metrics,
         recorder: Recorder | None = None,
+        limits: bytes = b"",
     ) -> None:
         self._metrics = metrics
         self._recorder = recorder
         self.loaded = loaded
         """The release in use."""
-        self.limits = b""
+        self.limits = limits
         """The owner's limits, as a Rollout has them.
 
-        Only orders change them, so no withdrawal or automatic rollback does.
+        Only orders change them (`set_limits`), so no withdrawal or automatic rollback does.
         """
         self._candidate: Candidate | None = None
         self._earlier: tuple[int, ...] = ()
@@ -111,7 +113,7 @@ class Supervisor:
         """The nodes of all tiers that report, and the releases that each of them holds."""
         self.devices: dict[str, ReportingDevice] = {}
         """The devices that send reports, by `Sender.device_id`."""
-        self.history = History()
+        self.history = History(loaded, self._find_slo_s())
         self.limited_at_s = dict.fromkeys(REASONS, -math.inf)
         """When the controller last reached each of its limits."""
         self._advanced_at_s = -math.inf
@@ -434,7 +436,7 @@ class Supervisor:
         for ended in report.ended:
             origin = origins.get(ended.request_id)
             if origin is None:
-                _, shown_cost = self._measure_cost(ended, self.loaded)
+                _, shown_cost = self._measure_cost(ended, self._find_release(ended))
                 self.history.add(device.name, ended, shown_cost)
                 continue
 
@@ -455,11 +457,11 @@ class Supervisor:
         Returns:
             Its entry for the recorder; None unless the policy in use fits its model's version.
         """
-        loaded = self.loaded  # the release whose policy was asked
+        loaded = self._find_release(ended)
         candidate = self._candidate
         if candidate is not None:
             candidate.count(device.name, ended, origin, device.heard_at_s)
-            if candidate.loaded.find_policy(origin):
+            if not ended.release and candidate.loaded.find_policy(origin):
                 loaded = candidate.loaded
 
         cost, shown_cost = self._measure_cost(ended, loaded)
@@ -488,6 +490,10 @@ class Supervisor:
             cost=cost,
         )
 
+    def _find_release(self, ended: Ended) -> LoadedRelease:
+        """The release that had a request; the one in use if that is unknown."""
+        return self.history.releases.get(ended.release, self.loaded)
+
     def _measure_cost(self, ended: Ended, loaded: LoadedRelease) -> tuple[float, float]:
         """Price a request with a release's cost model, and add it to the cost metric.
 
@@ -507,6 +513,17 @@ class Supervisor:
 
     # ------------------------------------------------------------ changing the release
 
+    def set_limits(self, limits: bytes) -> None:
+        """The owner's limits apply from now on, whatever becomes of their release."""
+        self.limits = limits
+        self.history.follow(self.loaded, self._find_slo_s())
+
+    def _find_slo_s(self) -> float:
+        """The SLO that devices apply."""
+        if self.limits:
+            return decode_limits(self.limits, DEFAULT_LIMITS).deadline_s
+        return self.loaded.scenario.workload.deadline_s
+
     def offer(
         self, loaded: LoadedRelease, mode: RolloutMode = "trial", canary: CanaryState | None = None
     ) -> None:
@@ -524,6 +541,8 @@ class Supervisor:
             return
 
         self._candidate = candidate
+        self.history.keep(self.loaded)  # so that failed candidates cannot push it out
+        self.history.keep(loaded)
         if candidate.canary is not None:  # it goes on from before a restart
             return
         if candidate.needs_fetching:
@@ -603,6 +622,7 @@ class Supervisor:
         self._previous = self.loaded if candidate.mode != "back" else None
         self._used_at_s = self._now_s
         self.loaded = candidate.loaded
+        self.history.follow(self.loaded, self._find_slo_s())
 
     def _end(self, candidate: Candidate, result: str, reason: str, level: str = "info") -> None:
         self._last_verdict = f"{candidate.name} is {result}: {reason}"

@@ -62,6 +62,8 @@ class NodeMachine:
         self.limits = DEFAULT_LIMITS
         self.is_on_site = False
         """Whether it runs a site's release."""
+        self.release_number = 0
+        """The number of that release."""
         self.out: list[Instruction] = []
         """The instructions that follow from the present event."""
         self.clients = Clients()

@@ -36,6 +36,8 @@ from drlctl.runtime.messages.verdict import SloVerdicts
 MAX_ENDED = 32
 """Most requests in a report. The controller answers nobody while it reads one."""
 MAX_DRIFTS = 32
+MAX_TOTALS = 4
+"""Most ReleaseTotals in a report. A canary needs two, and the others are for requests in flight."""
 IDLE_PERIOD_S = 60.0
 """Time between two heartbeats, and two reports, of an idle device.
 
@@ -83,6 +85,10 @@ class Ended(msgspec.Struct, frozen=True, kw_only=True, array_like=True):
     route: Annotated[str, msgspec.Meta(max_length=MAX_NAME_CHARS)] = ""
     is_first_step: bool = False
     """Whether `decision` is the first step of a cascade, and has passed the test of its risk."""
+    release: Count = 0
+    """The number of the release that had the request; 0 outside a site, and up to version 0.4."""
+    slo_s: Amount = 0.0
+    """The device's SLO at its arrival. Its client may have given it another deadline."""
 
     @property
     def parts_s(self) -> tuple[float, float, float, float, float]:
@@ -152,10 +158,26 @@ class Drift(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class ComparisonTotals(msgspec.Struct, frozen=True, array_like=True):
-    """What a device has counted since its start, to compare drlctl with serving without it."""
+    """What a device of version 0.4 reports in place of ReleaseTotals, for all releases together."""
 
     num_device_only: Count = 0
-    """The requests in `slo_totals` that are estimated to be on time on the device alone."""
+    num_server_only: Count = 0
+    num_responses: Count = 0
+    num_exact: Count = 0
+
+
+class ReleaseTotals(msgspec.Struct, array_like=True):
+    """What a device has counted of the requests that arrived for one release, under one SLO.
+
+    Limits apply before their release does, so a release can have several SLOs.
+    """
+
+    release: Count
+    slo_s: Amount
+    num_on_time: Count = 0
+    num_missed: Count = 0
+    num_device_only: Count = 0
+    """The requests of both kinds that are estimated to be on time on the device alone."""
     num_server_only: Count = 0
     """Those that are estimated to be on time on its server alone."""
     num_responses: Count = 0
@@ -197,7 +219,12 @@ class DeviceReport(Tagged, kw_only=True):
     """The requests on time and the misses since the device's start, also those in no report."""
     verdicts: SloVerdicts = ()
     comparison_totals: ComparisonTotals | msgspec.UnsetType = msgspec.UNSET
-    """Unset outside a site, and from version 0.3.0."""
+    """Only version 0.4 sets it."""
+    release_totals: (
+        Annotated[tuple[ReleaseTotals, ...], msgspec.Meta(max_length=MAX_TOTALS)]
+        | msgspec.UnsetType
+    ) = msgspec.UNSET
+    """For the releases that last had requests. Unset outside a site, and up to version 0.4."""
 
     @property
     def origins_by_id(self) -> dict[int, DecisionOrigin]:

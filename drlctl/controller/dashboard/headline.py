@@ -6,49 +6,75 @@ from collections import Counter
 from collections.abc import Mapping, Sequence
 
 from drlctl.controller.decision_text import describe_reported
-from drlctl.controller.history import RECENT_S, STEP_S, Point, Request
+from drlctl.controller.history import RECENT_S, STEP_S, History, Request
+from drlctl.controller.roster import ReportingDevice
 from drlctl.policy.model_policy import ModelPolicy
-from drlctl.runtime.messages import ANSWERED, DeviceReport
+from drlctl.runtime.messages import ANSWERED, DeviceReport, Ended
 
 
 def write_headline(
-    reports: Sequence[DeviceReport],
-    points: Sequence[Point],
+    history: History,
+    devices: Sequence[ReportingDevice],
     recent: Sequence[Request],
     policies: Mapping[str, ModelPolicy],
-    at_s: float,
 ) -> str:
     """Describe any outage, and where requests are served.
 
     Args:
-        reports: The last report of each device.
-        points: The timeline.
+        history: The controller's recent past.
+        devices: The devices that report.
         recent: The requests of the last RECENT_S, the newest first.
         policies: The policy of each model.
-        at_s: The present time.
     """
-    if not reports:
+    if not devices:
         return "No device is reporting."
-    serving = _describe_serving(recent, policies) if recent else _describe_silence(reports)
-    return f"{_describe_outage(reports, points, at_s)} {serving}".strip()
+
+    reports = [device.report for device in devices]
+    by_name = {device.name: device.report for device in devices}
+    current = [each for each in recent if _is_current(each.ended, by_name.get(each.device))]
+    serving = _describe_serving(current, policies) if current else _describe_silence(reports)
+    return f"{_describe_outage(reports, history)} {serving}".strip()
 
 
-def _describe_outage(reports: Sequence[DeviceReport], points: Sequence[Point], at_s: float) -> str:
-    num_cut_off = sum(len(report.nodes) < 2 for report in reports)
+def _is_cut_off(report: DeviceReport) -> bool:
+    return len(report.nodes) < 2
+
+
+def _is_current(ended: Ended, report: DeviceReport | None) -> bool:
+    """Whether a request tells how its device serves now.
+
+    It does not if its release was replaced, or if a server has answered it that is now lost.
+    """
+    if report is None or ended.release not in (0, report.release.present, *report.release.held):
+        return False
+
+    is_from_server = ended.status in ANSWERED and any(ended.transfer_s)
+    return not (is_from_server and _is_cut_off(report))
+
+
+def _describe_outage(reports: Sequence[DeviceReport], history: History) -> str:
+    num_cut_off = sum(map(_is_cut_off, reports))
     if not num_cut_off:
         return ""
     if num_cut_off < len(reports):
         return f"{num_cut_off} of {len(reports)} devices cannot reach a server."
 
-    reached_at_s = [point.at_s for point in points if point.uplink_bytes_per_s]
+    reached_at_s = [point.at_s for point in history.points if point.uplink_bytes_per_s]
     if not reached_at_s:
         return "No server is reachable."
-    return f"No server has been reachable for {at_s - reached_at_s[-1]:.0f}\N{NO-BREAK SPACE}s."
+    outage_s = max(1, round(history.clock() - reached_at_s[-1]))
+    return f"No server has been reachable for {outage_s}\N{NO-BREAK SPACE}s."
 
 
 def _describe_silence(reports: Sequence[DeviceReport]) -> str:
-    if any(report.rate_per_s or report.num_in_flight for report in reports):
+    num_waiting = sum(report.num_in_flight for report in reports)
+    if num_waiting and all(map(_is_cut_off, reports)):
+        subject = "1 request is" if num_waiting == 1 else f"{num_waiting} requests are"
+        return f"{subject} waiting for a response."
+    if num_waiting or any(report.rate_per_s for report in reports):
         return "Requests are arriving, but none has been reported lately."
+    if any(map(_is_cut_off, reports)):
+        return "No requests are arriving."
     return f"No requests in the last {RECENT_S:.0f} s."
 
 

@@ -15,10 +15,13 @@ const RECENT_S = 10;
 // Devices report about every two seconds, so a point may have no requests. The timeline bridges gaps up to this length.
 const GAP_S = 6;
 const SHOWN_ACTIONS = 8;
+// The controller sends a snapshot each second.
+const SILENCE_MS = 5000;
+const RETRY_MS = 1000;
 
 let snapshot = null;
+let receivedUnixS = 0;
 let chosenNumber = null;
-let offlineTimer = null;
 
 // ---------------------------------------------------------------- elements and numbers
 
@@ -38,7 +41,9 @@ function styled(element, properties) {
 }
 
 const short = (value) => String(value >= 10 ? Math.round(value) : Number(Number(value).toPrecision(2)));
-const time = (seconds) => (seconds >= 1 ? `${short(seconds)} s` : `${short(Math.round(seconds * 1e4) / 10)} ms`);
+const time = (seconds) => (seconds >= 1 ? `${Number(seconds.toPrecision(3))} s` : `${short(Math.round(seconds * 1e4) / 10)} ms`);
+// A limit is shown as its owner has set it.
+const exactTime = (seconds) => (seconds >= 1 ? `${Number(seconds.toPrecision(7))} s` : `${Number((seconds * 1e3).toPrecision(7))} ms`);
 const rate = (bytesPerS) => {
   const [unit, size] = [["Gbit/s", 125e6], ["Mbit/s", 125e3]].find(([, least]) => bytesPerS >= least) ?? ["kbit/s", 125];
   return `${short(bytesPerS / size)} ${unit}`;
@@ -46,7 +51,7 @@ const rate = (bytesPerS) => {
 // Only all and nothing are rounded to 100% and 0%.
 const percent = (share) => `${share > 0 && share < 1 ? Math.min(Math.max(Math.round(share * 1e3), 1), 999) / 10 : Math.round(share * 100)}%`;
 const price = (cost) => Number(cost).toFixed(cost < 100 ? 3 : 0);
-const clock = (atS) => new Date(atS * 1e3).toLocaleTimeString("en-GB");
+const clock = (unixS) => new Date(unixS * 1e3).toLocaleTimeString("en-GB");
 const endSentence = (text) => (/[.?]$/.test(text) ? text : `${text}.`);
 const sentence = (text) => endSentence(`${text[0].toUpperCase()}${text.slice(1)}`);
 const small = (text) => html("small", "", text);
@@ -80,7 +85,7 @@ function drawState({ devices, problems, rollout, headline }) {
 
 function drawOffline() {
   document.body.classList.add("offline");
-  const since = snapshot ? ` This is its state at ${clock(snapshot.recent.at_s)}.` : "";
+  const since = snapshot ? ` This is its state at ${clock(receivedUnixS)}.` : "";
   showState("bad", "No connection", notice("bad", "The controller is not responding.", `Reconnecting.${since}`));
 }
 
@@ -91,6 +96,7 @@ const BASELINES = new Map([["device-only", "device only"], ["edge-only", "server
 const counted = ({ num_on_time, num_missed }) => num_on_time + num_missed;
 const shareOf = (part, whole) => (whole ? Math.min(part / whole, 1) : null);
 const amount = (value) => value.toLocaleString("en-US");
+const plural = (number, noun) => `${amount(number)} ${noun}${number === 1 ? "" : "s"}`;
 const chosenRange = () => snapshot.ranges[find("#span").value];
 // JSON has null for the infinite latency of a miss without a response.
 const latencyText = (seconds) => (seconds === null ? "> SLO" : time(seconds));
@@ -100,28 +106,28 @@ function shareTile(id, share, text, format = percent) {
   fill(`#${id} .figure`, share === null ? "no data" : format(share), meter(share ?? 0), small(text));
 }
 
-function drawP99({ latencies_s: [p50, p99] }, sloS) {
-  const sloShare = p99 === undefined ? 0 : (p99 ?? Infinity) / sloS;
+function drawP99({ latencies_s: [p50, p99], slo_s }) {
+  const sloShare = p99 === undefined ? 0 : (p99 ?? Infinity) / slo_s;
   const median = p50 === undefined ? "" : `; p50 ${latencyText(p50)}`;
-  fill("#p99 .figure", p99 === undefined ? "no data" : latencyText(p99), meter(sloShare), small(`SLO ${time(sloS)}${median}`));
+  fill("#p99 .figure", p99 === undefined ? "no data" : latencyText(p99), meter(sloShare), small(`SLO ${exactTime(slo_s)}${median}`));
   find("#p99").classList.toggle("warn", sloShare > 1);
 }
 
-function drawTiles({ recent, num_devices }) {
+function drawTiles({ num_devices }) {
   const range = chosenRange();
   const { counts } = range;
   // An estimate gets no decimals.
   const roughly = (share) => `${Math.round(share * 100)}%`;
   shareTile("device-only", shareOf(counts.num_device_only, counts.num_estimated), "device only", roughly);
   shareTile("server-only", shareOf(counts.num_server_only, counts.num_estimated), num_devices > 1 ? "server only; rough for several devices" : "server only", roughly);
-  fill("#on-time h2", `On time with ${nameMeasured(recent)}`);
-  shareTile("on-time", shareOf(counts.num_on_time, counted(counts)), `of ${amount(counted(counts))} requests, measured`);
-  drawP99(range, recent.slo_s);
-  shareTile("exact", shareOf(counts.num_exact, counts.num_responses), `of ${amount(counts.num_responses)} responses`);
+  fill("#on-time h2", `On time with ${nameMeasured(range)}`);
+  shareTile("on-time", shareOf(counts.num_on_time, counted(counts)), `of ${plural(counted(counts), "request")}, measured`);
+  drawP99(range);
+  shareTile("exact", shareOf(counts.num_exact, counts.num_responses), `of ${plural(counts.num_responses, "response")}`);
 
   let period = `Over the ${find("#span").selectedOptions[0].text}.`;
-  if (range.is_cut_short) period = `Since the SLO or the policy changed at ${clock(range.since_s)}.`;
-  else if (range.started_at_s > range.since_s) period = `Since the controller started at ${clock(range.started_at_s)}.`;
+  if (range.since_unix_s) period = `Since ${range.is_since_start ? "the controller started" : "the SLO or the policy changed"} at ${clock(range.since_unix_s)}.`;
+  if (range.num_left_out) period += ` Not included: ${plural(range.num_left_out, "request")} of another policy or SLO.`;
   const isPartial = counts.num_estimated < counted(counts);
   fill("#covered", `${period} Without drlctl, one machine runs the full model for every request, with no failover.`,
     isPartial && ` The estimates cover ${amount(counts.num_estimated)} of the requests.`);
@@ -310,16 +316,14 @@ function drawActions(axis, { deciders, recent }) {
 }
 
 // A point has few labelled requests, so each includes those of the seconds before it.
-function drawAccuracy(axis, { recent }, { since_s }) {
+function drawAccuracy(axis, { recent }, { num_labelled, num_wrong }) {
   const accuracy = (some) => {
     const sum = (name) => some.reduce((total, point) => total + point[name], 0);
     return 1 - sum("num_wrong") / sum("num_labelled");
   };
   const lately = (last) => accuracy(axis.points.filter(({ at_s }) => at_s <= last.at_s && at_s > last.at_s - RECENT_S));
   find("#correct").hidden = ![recent, ...axis.points].some((point) => point.num_labelled);
-  const inRange = axis.points.filter(({ at_s }) => at_s > since_s);
-  const numLabelled = inRange.reduce((total, point) => total + point.num_labelled, 0);
-  figure("correct", numLabelled && percent(accuracy(inRange)), `of ${amount(numLabelled)} labelled requests`);
+  figure("correct", num_labelled && percent(1 - num_wrong / num_labelled), `of ${plural(num_labelled, "labelled request")}`);
   chart("correct", [(point) => (point.num_labelled ? lately(point) : null)], percent, linear(1), axis);
 }
 
@@ -350,7 +354,7 @@ function drawTimeline({ points: all, recent, devices }) {
   drawActions(axis, snapshot);
 
   const [p50, p99] = [0, 1].map((index) => (point) => (point.latencies_s.length ? point.latencies_s[index] ?? Infinity : null));
-  const labelSlo = ({ x, y }) => points.slice(-1).map(({ slo_s }) => svg("text", { x: x(recent.at_s), y: y(slo_s) - 4, "text-anchor": "end" }, `SLO ${time(slo_s)}`));
+  const labelSlo = ({ x, y }) => points.slice(-1).map(({ slo_s }) => svg("text", { x: x(recent.at_s), y: y(slo_s) - 4, "text-anchor": "end" }, `SLO ${exactTime(slo_s)}`));
   const [median] = chosenRange().latencies_s;
   figure("latency", median !== undefined && `p50 ${latencyText(median)}`, median !== undefined && "p99 is pale; top: no response");
   chart("latency", [p50, p99, (point) => point.slo_s], time, logarithmic(1), { ...axis, roof: 14, labels: [`${span / 60} min ago`, "now"] }, labelSlo);
@@ -392,7 +396,7 @@ function drawRequests() {
   const rows = snapshot[filter].map((row) => {
     const outcome = outcomeOf(row);
     const result = outcome.status === "ok" ? time(outcome.latency_s) : html("span", "bad", outcome.status.replace("_", " "));
-    const button = html("button", "", small(clock(row.at_s)), html("span", "", choice(row.choice), via(outcome)), result);
+    const button = html("button", "", small(clock(row.unix_s)), html("span", "", choice(row.choice), via(outcome)), result);
     button.value = row.number;
     button.ariaPressed = row.number === chosenNumber;
     button.onclick = () => explain(row.number).then(() => find("#why").scrollIntoView({ block: "nearest" }));
@@ -414,7 +418,7 @@ function drawRelease({ goals, rollout: { present: inUse, label, news, nodes, num
 }
 
 function drawEvents({ events }) {
-  const rows = events.map(({ at_s, text }) => html("div", "event", small(clock(at_s)), sentence(text)));
+  const rows = events.map(({ unix_s, text }) => html("div", "event", small(clock(unix_s)), sentence(text)));
   fill("#events", rows.length ? rows : small("Drift and releases appear here."));
 }
 
@@ -444,8 +448,8 @@ function drawExplanation({ request, decider, observation, candidates }) {
   const isAnswered = ["ok", "late"].includes(status);
   const result = isAnswered ? `Completed in ${time(latency_s)}` : `Failed (${status.replace("_", " ")})`;
   fill("#why",
-    html("p", "", `Request ${request.number} of ${request.device} at ${clock(request.at_s)}, ${route && `sent to ${route}, `}decided by `, html("b", "", decider),
-      `. ${result}; its SLO was ${time(deadline_s)}.`),
+    html("p", "", `Request ${request.number} of ${request.device} at ${clock(request.unix_s)}, ${route && `sent to ${route}, `}decided by `, html("b", "", decider),
+      `. ${result}; its SLO was ${exactTime(deadline_s)}.`),
     observation && html("p", "soft", observed(observation, request.device)),
     decider.includes("drift") && candidates.findIndex((each) => each.is_chosen) > 0 && html("p", "soft", "This request probed an unused tier."),
     row("soft", candidates.length && "Predictions, by cost with penalties", "", "latency", candidates[0]?.has_labels ? "accuracy" : "agrees with full model",
@@ -486,16 +490,33 @@ function draw() {
   if (chosenNumber === null && snapshot.latest.length) explain(snapshot.latest[0].number);
 }
 
-const stream = new EventSource("events");
-stream.onerror = drawOffline;
-stream.onmessage = ({ data }) => {
-  clearTimeout(offlineTimer);
-  offlineTimer = setTimeout(drawOffline, 5000);
+// A browser gives up on a stream after an HTTP error, as from a proxy whose controller restarts. So the page reconnects itself.
+function connect() {
+  const stream = new EventSource("events");
+  let silence = setTimeout(reconnect, SILENCE_MS);
+  function reconnect() {
+    clearTimeout(silence);
+    stream.close();
+    drawOffline();
+    setTimeout(connect, RETRY_MS);
+  }
+  stream.onerror = reconnect;
+  stream.onmessage = ({ data }) => {
+    clearTimeout(silence);
+    silence = setTimeout(reconnect, SILENCE_MS);
+    receive(data);
+  };
+}
+
+function receive(data) {
   snapshot = JSON.parse(data);
+  receivedUnixS = Date.now() / 1e3;
   snapshot.devices = snapshot.devices.map(({ report, ...rest }) => ({ ...report, ...rest }));
   draw();
   dispatchEvent(new CustomEvent("snapshot", { detail: snapshot }));
-};
+}
+
+connect();
 find("#device").onchange = () => drawTopology(snapshot);
 find("#span").onchange = () => snapshot && [drawTiles, drawTimeline].forEach((drawPart) => drawPart(snapshot));
 find("#filter").onchange = () => snapshot && drawRequests();

@@ -29,13 +29,13 @@ PERIOD_S = 1.0
 def make_page_routes(supervisor: Supervisor, is_ready: Callable[[], bool], site: Path) -> Routes:
     """The routes.
 
-    Streams end when the daemon is no longer ready, and browsers then connect again.
+    Streams end when the daemon is no longer ready, and the page then connects again.
     """
 
     @lru_cache(maxsize=1)
     def encode_event(_period: float) -> bytes:  # all viewers share it
         snapshot = replace(take_snapshot(supervisor), training=read_latest_job(site))
-        return b"retry: 1000\ndata: " + msgspec.json.encode(snapshot) + b"\n\n"
+        return b"data: " + msgspec.json.encode(snapshot) + b"\n\n"
 
     async def stream_events() -> AsyncGenerator[bytes]:
         while is_ready():

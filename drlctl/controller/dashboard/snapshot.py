@@ -16,13 +16,11 @@ from drlctl.controller.dashboard.headline import write_headline
 from drlctl.controller.dashboard.training import JobCurves
 from drlctl.controller.decision_text import DecisionText, describe_reported
 from drlctl.controller.history import (
-    RECENT_S,
     SPAN_S,
     Event,
     Point,
     RangeFigures,
     Request,
-    compute_point,
 )
 from drlctl.controller.roster import ReportingDevice
 from drlctl.controller.summary import map_routes
@@ -43,7 +41,7 @@ class RequestRow(msgspec.Struct, frozen=True):
     """A request in a list."""
 
     number: int
-    at_s: float
+    unix_s: float
     device: str
     choice: DecisionText
     ended: Ended
@@ -96,14 +94,12 @@ def take_snapshot(supervisor: Supervisor) -> Snapshot:
     history = supervisor.history
     policies = supervisor.loaded.policies
     recent, recent_s = history.list_recent()
-    counts = history.sum_counts(history.clock() - RECENT_S)
-    points = history.points
+    counts = history.sum_recent_counts()
     by_device = defaultdict(list)
     for request in recent:
         by_device[request.device].append(request)
 
     devices = list(supervisor.devices.copy().values())
-    reports = [device.report for device in devices]
     problems = supervisor.find_problems(time.monotonic())
     worst = shorten_problems(problems)
     misses = Counter(request.device for request in recent if request.ended.status != "ok")
@@ -111,7 +107,7 @@ def take_snapshot(supervisor: Supervisor) -> Snapshot:
     troubled += [name for name, _ in misses.most_common()]
     shown = _choose_worst(devices, troubled)
     return Snapshot(
-        headline=write_headline(reports, points, recent, policies, history.clock()),
+        headline=write_headline(history, devices, recent, policies),
         ranges={range_s: history.summarise(range_s) for range_s in RANGES_S},
         trained_for={
             model: policy.bundle.manifest.provenance.hardware.describe()
@@ -125,9 +121,9 @@ def take_snapshot(supervisor: Supervisor) -> Snapshot:
         # `drift` has an entry for every device.
         num_faulty=len({problem.machine for problem in problems} & supervisor.drift.keys()),
         routes=map_routes(supervisor, recent),
-        recent=compute_point(history.clock(), recent, counts, devices, supervisor.loaded),
+        recent=history.compute_point(recent, counts, devices, supervisor.loaded),
         deciders=Counter(map(describe_decider, recent)).most_common(),
-        points=points,
+        points=history.points,
         latest=[
             make_row(request, policies)
             for request in history.requests.list_entries()[::-1][:SHOWN_REQUESTS]
@@ -178,7 +174,7 @@ def make_row(request: Request, policies: Mapping[str, ModelPolicy]) -> RequestRo
     """A request in short."""
     choice = describe_reported(request.ended.decision, policies)
     return RequestRow(
-        request.number, request.at_s, request.device, choice, request.ended, request.cost
+        request.number, request.unix_s, request.device, choice, request.ended, request.cost
     )
 
 

@@ -35,6 +35,8 @@ class Assigned(msgspec.Struct, frozen=True):
     """The release's policy for this model; None if it has none."""
     turn: int | None
     """The number of the turn, if the request belongs to a canary."""
+    release: int
+    """The number of the release; 0 outside a site."""
 
 
 class Assigner(Protocol):
@@ -122,6 +124,8 @@ class Intake:
             caller=caller,
             policy=assigned.policy,
             turn=assigned.turn,
+            release=assigned.release,
+            slo_s=self._node.limits.deadline_s,
         )
 
     def _check_tenant(self, tenant: str) -> None:

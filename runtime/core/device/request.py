@@ -33,6 +33,10 @@ class DeviceRequest(Request, kw_only=True):
     submit: Submit
     """The message with which the client sent it."""
     caller: KnownClient
+    release: int = 0
+    """The number of the release that gives it its model and policy; 0 outside a site."""
+    slo_s: float = 0.0
+    """The device's SLO at its arrival."""
     policy: DevicePolicy | None = None
     """The policy of the request's release; None if the release has none for its model."""
     turn: int | None = None

@@ -5,13 +5,14 @@ The ledger has the count for the present SLO. The node's counters have the total
     slo_on_time, slo_missed    the requests that met or missed their deadline
     unanswered                 the misses without an Outcome: still waiting, or given up by clients
 
-On a site, each counted request also counts for the baselines without drlctl (baselines.py).
+For the dashboard, a request also counts under its release and the SLO at its arrival, whenever it
+ends. Those totals include the estimates for the baselines without drlctl (baselines.py).
 """
 
 from __future__ import annotations
 
 import math
-from collections import Counter
+from copy import copy
 from typing import NamedTuple
 
 from drlctl.runtime.core import accounts
@@ -21,7 +22,7 @@ from drlctl.runtime.core.device.ledger import Ledger
 from drlctl.runtime.core.device.request import DeviceRequest
 from drlctl.runtime.core.machine import NodeMachine
 from drlctl.runtime.messages import ANSWERED, Outcome, Status
-from drlctl.runtime.messages.feedback import ComparisonTotals
+from drlctl.runtime.messages.feedback import MAX_AMOUNT, MAX_TOTALS, ReleaseTotals
 
 # This value is a judgement, and does not come from a measurement.
 SHORTEST_SHARE = 0.9
@@ -56,17 +57,17 @@ class SloCounter:
         self._node = node
         self._ledger = ledger
         self._baselines = BaselineEstimator(node)
-        self._comparison = Counter[str]()
-        """The fields of `ComparisonTotals`."""
-        self._uncounted: dict[DeviceRequest, tuple[float, BaselinesOnTime]] = {}
-        """Unfinished request -> the SLO at its arrival, and how the baselines would have done."""
+        self._totals: dict[tuple[int, float], ReleaseTotals] = {}
+        """By release and SLO. Those that have last counted a request come last."""
+        self._uncounted: dict[DeviceRequest, BaselinesOnTime] = {}
+        """Unfinished request -> how the baselines would have done."""
         self._overdue: set[DeviceRequest] = set()
         """The unfinished requests that have been counted as misses."""
 
     @property
-    def comparison(self) -> ComparisonTotals:
-        """The totals that the dashboard shows beside the SLO attainment."""
-        return ComparisonTotals(**self._comparison)
+    def totals(self) -> tuple[ReleaseTotals, ...]:
+        """A copy of the totals of the releases that last had requests."""
+        return tuple(map(copy, self._totals.values()))
 
     def watch(self, request: DeviceRequest) -> None:
         """Follow a request that the device has accepted."""
@@ -75,7 +76,7 @@ class SloCounter:
 
         # Only a site has a dashboard, so simulators need not spend time on the baselines.
         baselines = self._baselines.judge(request) if self._node.is_on_site else NEITHER_ON_TIME
-        self._uncounted[request] = self._node.limits.deadline_s, baselines
+        self._uncounted[request] = baselines
 
     def count_overdue(self, at_s: float) -> None:
         """Count the unfinished requests whose deadline has passed."""
@@ -90,14 +91,15 @@ class SloCounter:
             self._note_input(request)
 
         if request in self._uncounted:
-            self._count(outcome.status, request.deadline_s, *self._uncounted.pop(request))
+            self._count_accepted(request, outcome.status)
         elif request in self._overdue:
             self._overdue.remove(request)
             self._node.counters["unanswered"] -= 1
 
         if outcome.status in ANSWERED and not self._is_experiment(request.caller):
-            self._comparison["num_responses"] += 1
-            self._comparison["num_exact"] += 0 if outcome.losses else 1
+            totals = self._find_totals(request.release, request.slo_s)
+            totals.num_responses += 1
+            totals.num_exact += 0 if outcome.losses else 1
 
         version = request.hosted.version
         if outcome.status == "ok" and outcome.latency_s < self.fastest_s.get(version, math.inf):
@@ -117,13 +119,12 @@ class SloCounter:
     def count_refusal(self, caller: KnownClient, outcome: Outcome) -> None:
         """Count a request that the device has refused on arrival."""
         if not self._is_experiment(caller):
-            self._count(outcome.status, outcome.deadline_s, self._node.limits.deadline_s)
+            self._count_refused(outcome.status, outcome.deadline_s)
 
     def count_frontend_refusal(self, status: Status) -> None:
         """Count a request that a frontend has refused, and so never reaches the device."""
         self._node.counters[f"failed_{status}"] += 1
-        slo_s = self._node.limits.deadline_s
-        self._count(status, deadline_s=slo_s, slo_s=slo_s)
+        self._count_refused(status, self._node.limits.deadline_s)
 
     def _note_input(self, request: DeviceRequest) -> None:
         if not self._is_experiment(request.caller):
@@ -136,20 +137,44 @@ class SloCounter:
 
     def _count_unanswered(self, request: DeviceRequest) -> None:
         self._node.counters["unanswered"] += 1
-        self._count("late", request.deadline_s, *self._uncounted.pop(request))
+        self._count_accepted(request, "late")
+
+    def _count_accepted(self, request: DeviceRequest, status: Status) -> None:
+        baselines = self._uncounted.pop(request)
+        self._count(status, request.deadline_s, request.release, request.slo_s, baselines)
+
+    def _count_refused(self, status: Status, deadline_s: float) -> None:
+        """No policy has seen the request, so it counts under the release in use."""
+        node = self._node
+        self._count(
+            status, deadline_s, node.release_number, node.limits.deadline_s, NEITHER_ON_TIME
+        )
+
+    def _find_totals(self, release: int, slo_s: float) -> ReleaseTotals:
+        """The totals of a release and an SLO. New ones replace those that were unused longest."""
+        totals = self._totals.pop((release, slo_s), None)
+        if totals is None:
+            totals = ReleaseTotals(release, min(slo_s, MAX_AMOUNT))
+            if len(self._totals) == MAX_TOTALS:
+                del self._totals[next(iter(self._totals))]
+
+        self._totals[release, slo_s] = totals
+        return totals
 
     def _count(
         self,
         status: Status,
         deadline_s: float,
+        release: int,
         slo_s: float,
-        baselines: BaselinesOnTime = NEITHER_ON_TIME,
+        baselines: BaselinesOnTime,
     ) -> None:
         """Count a request in the node's totals, and in the ledger if it tests the present SLO.
 
         Args:
             status: How the request has ended.
             deadline_s: Its own deadline.
+            release: The number of its release.
             slo_s: The SLO at its arrival.
             baselines: Whether it would have been on time without drlctl.
         """
@@ -157,8 +182,12 @@ class SloCounter:
             return
         is_missed = status != "ok"
         self._node.counters["slo_missed" if is_missed else "slo_on_time"] += 1
-        self._comparison["num_device_only"] += 1 if baselines.device_only else 0
-        self._comparison["num_server_only"] += 1 if baselines.server_only else 0
+
+        totals = self._find_totals(release, slo_s)
+        totals.num_on_time += 0 if is_missed else 1
+        totals.num_missed += 1 if is_missed else 0
+        totals.num_device_only += 1 if baselines.device_only else 0
+        totals.num_server_only += 1 if baselines.server_only else 0
 
         is_present_slo = slo_s == self._node.limits.deadline_s
         had_too_little_time = status in OUT_OF_TIME and deadline_s < SHORTEST_SHARE * slo_s

@@ -45,7 +45,7 @@ class Policies:
         if (hosted := due.models.get(model)) is not None and version in ("", hosted.version):
             if turn is not None:
                 self._counted = (self._turn_key, self._num_in_turn + 1)
-            return Assigned(hosted, due.policies.get(model), turn)
+            return Assigned(hosted, due.policies.get(model), turn, due.number)
 
         # The release whose turn it is lacks this model or version. Another one may have it, but
         # then the request is no part of a canary.
@@ -54,7 +54,7 @@ class Policies:
                 "",
                 hosted.version,
             ):
-                return Assigned(hosted, release.policies.get(model), None)
+                return Assigned(hosted, release.policies.get(model), None, release.number)
         return None
 
     def find_next_model(self, model: str) -> HostedModel | None:

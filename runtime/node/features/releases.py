@@ -75,6 +75,11 @@ class HeldRelease:
     settings: object = None
     """The node's configuration under this release; None if releases do not change it."""
 
+    @property
+    def number(self) -> int:
+        """The release's number; 0 for the node's own models and policy."""
+        return self.ref.number if self.ref is not None else 0
+
 
 @dataclass(slots=True)
 class _Wanted:
@@ -101,6 +106,7 @@ class Releases(Extension):
     def __init__(self, node: NodeMachine, present: HeldRelease, settings: object = None) -> None:
         node.limits = present.limits
         node.is_on_site = present.ref is not None
+        node.release_number = present.number
         self.present = present
         """The release in use. It lags behind `rollout.present` until that one is ready."""
         self.rollout = Rollout(present=present.ref)
@@ -148,7 +154,7 @@ class Releases(Extension):
     def view(self) -> ReleaseView:
         """What the node runs, for its controller and its status."""
         return ReleaseView(
-            present=self.present.ref.number if self.present.ref is not None else 0,
+            present=self.present.number,
             held=tuple(
                 release.ref.number for release in self.held if release.ref and not release.error
             ),
@@ -317,6 +323,7 @@ class Releases(Extension):
 
         self.present = release
         self._node.is_on_site = True
+        self._node.release_number = release.number
         versions = ",".join(f"{name}@{hosted.version}" for name, hosted in release.models.items())
         return [
             KeepRelease(ref=ref),

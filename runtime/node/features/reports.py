@@ -113,6 +113,8 @@ class Record(msgspec.Struct):
 
     request_id: int
     outcome: Outcome
+    release: int
+    slo_s: float
     origin: DecisionOrigin | None = None
     """None if the request had no observation."""
     arrived_at_s: float = 0.0
@@ -130,9 +132,8 @@ def take_records(
         num_bytes += len(msgspec.msgpack.encode(one.origin))
         if ended and num_bytes > MAX_ORIGINS_BYTES:
             break
-        ended.append(
-            summarise_outcome(one.request_id, one.outcome, is_decided_once=one.is_decided_once)
-        )
+        short = summarise_outcome(one.request_id, one.outcome, is_decided_once=one.is_decided_once)
+        ended.append(replace(short, release=one.release, slo_s=min(one.slo_s, MAX_AMOUNT)))
         if one.origin is not None:
             origins.append(replace(one.origin, age_s=min(at_s - one.arrived_at_s, MAX_AMOUNT)))
 
@@ -326,9 +327,11 @@ class DeviceReports(Extension, RequestHook[DeviceRequest]):
             return
 
         if request is None:
-            record = Record(make_local_id(caller.number, outcome.request_id), outcome)
+            request_id = make_local_id(caller.number, outcome.request_id)
+            node = self._node
+            record = Record(request_id, outcome, node.release_number, node.limits.deadline_s)
         else:
-            record = Record(request.request_id, outcome)
+            record = Record(request.request_id, outcome, request.release, request.slo_s)
         if request is not None and request.observation is not None:
             record.origin = self._make_origin(request, request.observation)
             record.arrived_at_s = request.arrived_at_s
@@ -475,7 +478,7 @@ class DeviceReports(Extension, RequestHook[DeviceRequest]):
             num_in_flight=len(self._device.requests),
             slo_totals=(node.counters["slo_on_time"], node.counters["slo_missed"]),
             verdicts=self._judge_slo(at_s),
-            comparison_totals=self._device.slo.comparison if node.is_on_site else msgspec.UNSET,
+            release_totals=self._device.slo.totals if node.is_on_site else msgspec.UNSET,
         )
         for policy in self._policies.held:
             policy.read(report, at_s)

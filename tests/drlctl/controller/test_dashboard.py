@@ -5,9 +5,12 @@ from __future__ import annotations
 import contextlib
 import math
 import re
+import time
+from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
+import msgspec
 import pytest
 from msgspec.structs import replace
 
@@ -22,10 +25,10 @@ from drlctl.controller.roster import Sender
 from drlctl.controller.supervisor import Supervisor
 from drlctl.monitoring.http_status import HttpStatus
 from drlctl.monitoring.node_metrics import NodeHealth
-from drlctl.runtime.messages import FitJob, NodeTelemetry, RoundRecord
-from drlctl.runtime.messages.feedback import ComparisonTotals
+from drlctl.runtime.core.policy import RequestLimits
+from drlctl.runtime.messages import FitJob, NodeTelemetry, ReleaseView, RoundRecord
+from drlctl.runtime.messages.feedback import ComparisonTotals, ReleaseTotals
 from drlctl.runtime.messages.health import Condition
-from drlctl.site.site_config import parse_site_config
 from drlctl.workflows.jobs.site_job import SiteJob
 from tests.support.live.processes import page, until
 from tests.support.policies.bundles import make_bundle
@@ -40,10 +43,16 @@ from tests.support.policies.harness import (
 HOSTILE_NAME = "<img src=x onerror=alert(1)>"
 
 
+def restart_history(supervisor: Supervisor, clock: Callable[[], float]) -> History:
+    slo_s = supervisor.history.period.setup.slo_s
+    supervisor.history = History(supervisor.loaded, slo_s, clock)
+    return supervisor.history
+
+
 def test_a_point_has_the_figures_of_its_step() -> None:
     supervisor, harness = supervised()
     ended, now_s = harness.run(0.25)[0], [100.0]
-    history = supervisor.history = History(lambda: now_s[0])
+    history = restart_history(supervisor, lambda: now_s[0])
     requests = tuple(
         replace(ended, status=status, latency_s=latency_s, correct=correct)
         for status, latency_s, correct in (
@@ -76,12 +85,12 @@ def test_attainment_follows_the_totals_of_a_device_or_else_its_ended_requests() 
     supervisor, harness = supervised()
     late = replace(harness.run(0.25)[0], status="late")
     (device,) = supervisor.devices.values()
-    history = supervisor.history = History()
+    history = restart_history(supervisor, lambda: 100.0)
 
     def read(instance: str, totals: tuple[int, int] | None) -> tuple[int, int]:
         report = replace(device.report, ended=(late,), condition=Condition(instance))
         supervisor.read(device.sender, replace(report, slo_totals=totals), harness.now_s)
-        counts = history.sum_counts(since_s=0.0)
+        counts = history.sum_recent_counts()
         return counts.num_on_time, counts.num_missed
 
     assert read("first", (500, 500)) == (0, 1)
@@ -98,14 +107,34 @@ class Timeline:
         self._ended = harness.run(0.25)[0]
         (self._device,) = self.supervisor.devices.values()
         self._now_s = 1000.0
-        self.history = self.supervisor.history = History(lambda: self._now_s)
+        self._totals = msgspec.UNSET
+        self.history = restart_history(self.supervisor, lambda: self._now_s)
         self.step()
 
-    def step(self, *ended: tuple[str, float], after_s: float = STEP_S, **fields: Any) -> str:
+    @property
+    def terms(self) -> tuple[int, float]:
+        """The release in use and the SLO."""
+        return self.supervisor.loaded.release.number, self.history.period.setup.slo_s
+
+    def release(self, policy_spec: str = "") -> None:
+        """Bring a policy into use, as the device reports that it holds it."""
+        self.supervisor.offer(released(heuristic_bundle(), policy_spec=policy_spec), "direct")
+        while number := self.supervisor.view.candidate:
+            self.step(release=ReleaseView(held=(number,)), release_totals=self._totals)
+
+    def step(
+        self,
+        *ended: tuple[str, float],
+        after_s: float = STEP_S,
+        terms: tuple[int, float] = (0, 0.0),
+        **fields: Any,
+    ) -> str:
         """Report requests by status and latency, and return the headline."""
         self._now_s += after_s
-        requests = [replace(self._ended, status=each[0], latency_s=each[1]) for each in ended]
+        usual = replace(self._ended, release=terms[0], slo_s=terms[1])
+        requests = [replace(usual, status=each[0], latency_s=each[1]) for each in ended]
         report = replace(self._device.report, ended=tuple(requests), origins=(), **fields)
+        self._totals = report.release_totals
         self.supervisor.read(self._device.sender, report, self._now_s)
         self.supervisor.tick(self._now_s)
         return take_snapshot(self.supervisor).headline
@@ -118,21 +147,69 @@ def test_figures_cover_the_range_until_the_slo_or_the_policy_changes() -> None:
     ranges = take_snapshot(timeline.supervisor).ranges
     assert (ranges[120].counts, ranges[120].latencies_s) == (Counts(3, 0), [0.2, 0.2])
     assert (ranges[600].counts, ranges[600].latencies_s) == (Counts(3, 1), [0.2, 3.1])
-    assert not ranges[600].is_cut_short
+    assert ranges[120].since_unix_s is None
+    assert ranges[600].is_since_start
 
-    timeline.supervisor.loaded.scenario = parse_site_config("workload.deadline_s = 7.0")
-    timeline.step(("late", 9.0))
-    timeline.step(("ok", 5.0))
+    before = timeline.terms
+    timeline.supervisor.tick(1e6)  # the device is down
+    timeline.supervisor.set_limits(msgspec.json.encode(RequestLimits(deadline_s=7.0)))
     figures = timeline.history.summarise(600)
-    assert (figures.counts, figures.latencies_s) == (Counts(1, 0), [5.0, 5.0])
-    assert figures.is_cut_short
+    assert (figures.slo_s, figures.counts, figures.is_since_start) == (7.0, Counts(), False)
 
-    scenario = timeline.supervisor.loaded.scenario
-    timeline.supervisor.loaded = released(heuristic_bundle(), policy_spec="random")
-    timeline.supervisor.loaded.scenario = scenario
-    timeline.step(("ok", 5.0))
+    timeline.step(("late", 9.0), terms=before)
+    timeline.step(("ok", 5.0), terms=timeline.terms)
     figures = timeline.history.summarise(600)
-    assert (figures.counts, figures.latencies_s) == (Counts(), [])
+    assert (figures.counts, figures.latencies_s, figures.num_left_out) == (Counts(1), [5.0] * 2, 1)
+
+    timeline.release()
+    timeline.step(("ok", 5.0), terms=timeline.terms)
+    assert timeline.history.summarise(600).counts == Counts(2)
+    timeline.release("random")
+    assert timeline.history.summarise(600).counts == Counts()
+
+
+def test_a_request_counts_for_the_policy_that_had_it_however_late_it_ends() -> None:
+    timeline = Timeline()
+    timeline.release("random")
+    former = timeline.terms
+    timeline.step(release_totals=(ReleaseTotals(*former, num_on_time=20),))
+    timeline.release()
+
+    for num_missed in (5, 30):
+        totals = (
+            ReleaseTotals(*former, num_on_time=20, num_missed=num_missed),
+            ReleaseTotals(*timeline.terms, num_on_time=num_missed // 5),
+        )
+        timeline.step(("late", 9.0), terms=former, release_totals=totals)
+    timeline.step(("ok", 0.1), terms=timeline.terms, release_totals=totals)
+
+    figures = timeline.history.summarise(120)
+    assert (figures.counts, figures.num_left_out) == (Counts(6, 0, num_estimated=6), 30)
+    assert figures.latencies_s == [0.1, 0.1]
+    assert sum(point.counts.num_missed for point in timeline.history.points) == 30
+
+
+def test_setting_the_clock_back_changes_no_figure(monkeypatch: pytest.MonkeyPatch) -> None:
+    elapsed_s, offset_s = [0.0], 2e9
+    monkeypatch.setattr(time, "time", lambda: elapsed_s[0] + offset_s)
+    supervisor, harness = supervised()
+    assert supervisor.history.clock is time.monotonic
+    history = restart_history(supervisor, lambda: elapsed_s[0])
+    for step in range(20):
+        elapsed_s[0] += STEP_S
+        offset_s -= 3600 if step == 10 else 0
+        harness.run(0.25)
+        supervisor.tick(harness.now_s)
+    assert history.summarise(120).counts == Counts(100)
+    assert sum(point.num_requests for point in history.points) == 100
+
+
+def test_rounding_moves_no_response_beyond_its_slo() -> None:
+    timeline = Timeline()
+    timeline.step(("ok", 1.24))
+    assert timeline.history.summarise(120).latencies_s == [1.24, 1.24]
+    timeline.step(("late", 1.26))
+    assert timeline.history.summarise(120).latencies_s == [1.24, 1.3]
 
 
 def test_a_sample_of_requests_stands_for_all_of_its_step() -> None:
@@ -178,6 +255,20 @@ def test_the_headline_says_what_is_happening_now() -> None:
     )
     device_of(timeline.supervisor, b"second").run(0.25)
     assert take_snapshot(timeline.supervisor).headline.startswith("1 of 2 devices cannot reach a")
+
+
+def test_the_headline_names_neither_a_lost_server_nor_a_replaced_policy() -> None:
+    timeline = Timeline()
+    cut_off = {"nodes": (NodeTelemetry(tier="device"),), "rate_per_s": 5.0}
+    assert "on the edge" in timeline.step(("ok", 0.1))
+    assert timeline.step(**cut_off, num_in_flight=9) == (
+        "No server has been reachable for 2\N{NO-BREAK SPACE}s."
+        " 9 requests are waiting for a response."
+    )
+
+    failed = [("peer_lost", 0.0)] * 3
+    assert "failing" in timeline.step(*failed, terms=(7, 1.0), release=ReleaseView(present=7))
+    assert "failing" not in timeline.step(*failed, terms=(7, 1.0), release=ReleaseView(present=8))
 
 
 @pytest.mark.slow
@@ -360,7 +451,7 @@ def test_the_page_in_a_browser(browser: Any, tmp_path: Path) -> None:
 def test_a_devices_traffic_is_in_bytes_per_second() -> None:
     supervisor, harness = supervised()
     ended = harness.run(0.25)[0]
-    supervisor.history = History(lambda: 100.0)
+    restart_history(supervisor, lambda: 100.0)
     for link_bytes in ((3000, 0), (1000, 500)):
         supervisor.history.add(harness.name, replace(ended, link_bytes=link_bytes), 1.0)
     snapshot = take_snapshot(supervisor)

@@ -11,7 +11,7 @@ import pytest
 from drlctl.runtime.core.device.baselines import compute_load_s
 from drlctl.runtime.core.device.machine import DeviceMachine
 from drlctl.runtime.messages import Cancel, NodeTelemetry, Pong
-from drlctl.runtime.messages.feedback import ComparisonTotals
+from drlctl.runtime.messages.feedback import ReleaseTotals
 from drlctl.runtime.messages.telemetry import CapacityReport
 from drlctl.runtime.transport.frames import HEADER_BYTES
 from tests.support.core.machines import (
@@ -50,7 +50,8 @@ def estimate(device: DeviceMachine, arrivals_s: Iterable[float]) -> tuple[int, i
         device.handle(submit(number, at_s, decision((3, 3)), grace_s=100))
     device.slo.count_overdue(at_s=100.0)
     assert not device.node.counters["faults"]
-    return device.slo.comparison.num_device_only, device.slo.comparison.num_server_only
+    (totals,) = device.slo.totals
+    return totals.num_device_only, totals.num_server_only
 
 
 def test_a_machine_that_is_slower_than_the_slo_has_nothing_on_time() -> None:
@@ -160,12 +161,13 @@ def test_a_report_has_the_same_requests_for_drlctl_and_the_baselines() -> None:
 
     (report,) = sent(device.handle(tick(1.2)), "controller")
     assert report.slo_totals == (2, 1)
-    assert report.comparison_totals == ComparisonTotals(
-        num_device_only=2, num_server_only=2, num_responses=2, num_exact=1
+    (totals,) = report.release_totals
+    assert totals == ReleaseTotals(
+        0, 0.0, 2, 1, num_device_only=2, num_server_only=2, num_responses=2, num_exact=1
     )
 
 
 def test_a_device_outside_a_site_estimates_nothing() -> None:
     device = make_device(controller=True)
     assert estimate(device, [1.0]) == (0, 0)
-    assert sent(device.handle(tick(1.2)), "controller")[0].comparison_totals is msgspec.UNSET
+    assert sent(device.handle(tick(1.2)), "controller")[0].release_totals is msgspec.UNSET

@@ -7,16 +7,18 @@ from pathlib import Path
 
 import msgspec
 import pytest
+from msgspec.structs import astuple
 
 from drlctl.operate.status import build_status
 from drlctl.operate.status_screen import print_status
 from drlctl.runtime.core.device.ledger import load_ledger, save_ledger
 from drlctl.runtime.core.device.machine import DeviceMachine
-from drlctl.runtime.core.events import Tick
+from drlctl.runtime.core.events import ReleaseLoaded, Tick
 from drlctl.runtime.core.policy import RequestLimits
-from drlctl.runtime.messages import Cancel, Rollout
+from drlctl.runtime.messages import Cancel, ReleaseRef, Rollout
 from drlctl.runtime.messages.goals import DeviceGoals, summarise_goals
 from drlctl.runtime.messages.health import Condition
+from drlctl.runtime.node.features.releases import Releases
 from tests.support.core.machines import LOGITS, computed, make_device, received, sent, submit
 
 
@@ -87,6 +89,37 @@ def test_refusals_are_misses_unless_the_input_is_bad(device: DeviceMachine) -> N
     balance = device.ledger.balance
     assert balance.requests.total == balance.misses.total == 2
     assert device.node.counters["failed_overload"] == 2
+
+
+def test_a_request_counts_under_the_release_and_the_slo_of_its_arrival(
+    device: DeviceMachine,
+) -> None:
+    releases = device.node.get_feature(Releases)
+
+    def use_release(number: int, at_s: float) -> None:
+        ref = ReleaseRef(number=number, sha256="0" * 64, num_bytes=1, max_drift=2.0)
+        device.handle(received(Rollout(present=ref), at_s=at_s, source="controller"))
+        device.handle(ReleaseLoaded(ref=ref, at_s=at_s))
+        assert releases.view.present == number
+
+    use_release(1, at_s=0.1)
+    device.handle(submit(0, 0.2, grace_s=30))
+    use_release(2, at_s=0.3)
+    release_slo(device, slo_s=2.0, at_s=0.3)
+    device.handle(computed(0, 0.2, 1.5, [LOGITS]))
+    serve(device, at_s=1.6, took_s=0.1)
+
+    (report,) = sent(device.handle(Tick(at_s=2.5)), "controller")
+    assert [(each.release, each.slo_s, each.status) for each in report.ended] == [
+        (1, 1.0, "late"),
+        (2, 2.0, "ok"),
+    ]
+    assert [astuple(each)[:4] for each in report.release_totals] == [(1, 1.0, 0, 1), (2, 2.0, 1, 0)]
+
+    for number in range(3, 10):
+        use_release(number, at_s=number)
+        serve(device, at_s=number, took_s=0.1)
+    assert [each.release for each in device.slo.totals] == [6, 7, 8, 9]
 
 
 def test_only_a_changed_slo_starts_a_new_count(device: DeviceMachine) -> None:
