@@ -16,7 +16,7 @@ def command(
         bool,
         typer.Option(
             "--to-backup",
-            help="After a restore: make the machines discard changes that the backup lacks.",
+            help="After a restore: discard the releases and limits that the backup lacks.",
         ),
     ] = False,
     wait: WaitOption = True,

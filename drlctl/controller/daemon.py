@@ -76,6 +76,7 @@ from drlctl.site.folder import get_measured_dir
 from drlctl.site.members import read_members
 from drlctl.site.registry import REMOVED, Registry, SiteFacts
 from drlctl.site.relay import Relay
+from drlctl.site.safeguards import tighten_limits
 
 log = logging.getLogger(__name__)
 
@@ -433,10 +434,12 @@ class Daemon:
         """Send a rollout. A machine that is ahead keeps its limits, and its release if it has one.
 
         A machine is ahead if it knows a change of the site that the controller has lost, as after
-        restoring a backup.
+        restoring a backup. The others get the lost limits too, where those are stricter.
         """
         if self._registry.is_ahead(key):
             rollout = Rollout(present=None if has_release else rollout.present)
+        elif lost := self._registry.members.lost_limits:
+            rollout = replace(rollout, limits=tighten_limits(rollout.limits, tuple(lost)))
         self._send(router, connection, rollout)
 
     def _read(self, sender: Sender, report: DeviceReport) -> None:

@@ -95,7 +95,7 @@ class RunningMember:
         """Record the machine's removal, and make the number of its membership odd.
 
         A controller gives only even numbers. So one that is restored from a backup before the
-        removal sees the machine as ahead. An ephemeral machine keeps its number, because a refusal
+        removal repeats it. An ephemeral machine keeps its number, because a refusal
         to return need not be final.
         """
         membership = self.machine.membership
@@ -256,8 +256,11 @@ class Follower:
 
 def make_query(machine: Machine) -> MembershipQuery:
     """The membership query of a running node. A server adds its present address."""
-    query = MembershipQuery(request_id=0, number=machine.membership.number)
-    if machine.membership.tier == "device":
+    membership = machine.membership
+    query = MembershipQuery(
+        request_id=0, number=membership.number, safeguards=membership.safeguards
+    )
+    if membership.tier == "device":
         return query
     exact = machine.options.address or (
         "" if is_wildcard(machine.listen) else parse_host(machine.listen)

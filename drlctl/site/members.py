@@ -44,6 +44,7 @@ from drlctl.site.folder import describe_disk
 from drlctl.site.tokens import MAX_HOSTS, to_sign
 
 MEMBERS_NAME = "members.json"
+SHA256_DIGITS = 64
 MAX_CHANGES = 10_000
 MAX_DEPARTED = 256
 """The site remembers this many departed machines. An earlier one needs the token to join again."""
@@ -86,6 +87,12 @@ class Invitation(msgspec.Struct, kw_only=True):
     def id(self) -> str:
         """The name by which operators know it."""
         return get_token_id(self.key)
+
+    @property
+    def is_closed(self) -> bool:
+        """Whether it is revoked, or used up for good."""
+        is_used_up = len(self.used_by) >= self.max_uses and not self.is_ephemeral
+        return self.is_revoked or is_used_up
 
     def explain_refusal(self, now_s: float) -> str:
         """Why no further machine can join with it, as the rest of a sentence; empty if one can."""
@@ -140,6 +147,13 @@ class Members(msgspec.Struct, kw_only=True):
     """The numbers of the lost changes that the owner has given up."""
     departed: list[Member] = []
     """The ephemeral machines that have left or expired, the latest last."""
+    lost_limits: list[str] = []
+    """The owner's limits in the lost changes. They hold until the owner gives those up."""
+
+    @property
+    def limits(self) -> str:
+        """The owner's limits, as in a Rollout."""
+        return self.release[SHA256_DIGITS:]
 
     @property
     def number(self) -> int:
@@ -308,6 +322,7 @@ class Members(msgspec.Struct, kw_only=True):
         names = list(self.ahead)
         self.given_up += set(self.ahead.values())
         self.ahead = {}
+        self.lost_limits = []
         return names
 
     # ------------------------------------------------------------ keyrings

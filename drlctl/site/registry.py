@@ -9,7 +9,7 @@ registry notices that the file has changed.
 Each change of the site has a number, and a machine confirms a change by reporting that number. A
 machine whose membership has a number that the site does not know is "ahead": the controller was
 restored from a backup. Such a machine gets neither peers nor releases until the owner gives up the
-lost changes.
+lost changes. The removals and limits among them return at once (safeguards.py).
 
 An ephemeral machine departs when it says that it leaves, or when `expire` finds it silent.
 Its next query makes it a member again.
@@ -46,6 +46,7 @@ from drlctl.runtime.messages.site import Member
 from drlctl.runtime.storage.files import encode_json, read_file_state
 from drlctl.site.folder import describe_disk
 from drlctl.site.members import MEMBERS_NAME, Members, add_source_host, edit_members, read_members
+from drlctl.site.safeguards import Safeguards, read_safeguards, recover, sign_safeguards
 from drlctl.site.site_config import read_site_config, redact_site_config
 
 log = logging.getLogger(__name__)
@@ -53,8 +54,12 @@ log = logging.getLogger(__name__)
 REMOVED = "this machine was removed from its site; `drlctl join` with a new token admits it again"
 RESTORED = (
     "knows changes that the controller has lost, and keeps its peers and its release; restore a"
-    " newer backup, or repeat the removals and releases (--no-canary) since this one, and then run"
-    " `drlctl rollback --to-backup`"
+    " newer backup, or repeat the releases (--no-canary) since this one, and then run `drlctl"
+    " rollback --to-backup`"
+)
+LOST_LIMITS = (
+    "was restored from a backup, and keeps the stricter limits of its lost releases; repeat these"
+    " releases (--no-canary), and then run `drlctl rollback --to-backup`"
 )
 CONFIRM_S = 10.0
 EXPIRY_S = 50.0
@@ -84,7 +89,8 @@ class Registry:
 
     def __init__(self, folder: Path) -> None:
         self._folder = folder
-        self._key = Keyring(folder / "keys").own.public
+        self._own_key = Keyring(folder / "keys").own
+        self._key = self._own_key.public
         self._followers: dict[str, tuple[bytes, MembershipQuery, str]] = {}
         """The running nodes, which are sent each change.
 
@@ -94,6 +100,8 @@ class Registry:
         """The keys of the machines that have yet to be sent their new membership."""
         self._confirmed: dict[str, int] = {}
         """Key of a machine -> the number of the membership that it has confirmed."""
+        self._shown: dict[str, Safeguards] = {}
+        """Key of a machine that is ahead -> the safeguards that it has shown."""
         self._down_since_s: dict[str, float] = {}
         """Key of an ephemeral machine that does not report -> when `expire` first noticed that."""
         self._state: object = None
@@ -149,14 +157,21 @@ class Registry:
         if query.number is None or machine.tier not in TIERS:
             return membership
 
+        self._add_follower(machine, query, peer, source)
+        return None if self.is_ahead(machine.key) else membership
+
+    def _add_follower(
+        self, machine: Member, query: MembershipQuery, peer: bytes, source: str
+    ) -> None:
         self._followers[machine.key] = peer, query, source
         if self._find_place(machine) != machine.place:
             self._state = None  # the next `refresh` saves the server's new address
 
-        self.confirm(machine.key, query.number)
+        self.confirm(machine.key, query.number or 0)
         if self.is_ahead(machine.key):
-            return None
-        return membership
+            self._state = None  # the next `refresh` recovers what the machine knows
+            if safeguards := read_safeguards(query.safeguards, self._key):
+                self._shown[machine.key] = safeguards
 
     def confirm(self, key: str, number: int) -> None:
         """Record that a machine has the membership with this number."""
@@ -235,6 +250,8 @@ class Registry:
                 )
 
         yield from (blame("backup", name, RESTORED) for name in self.members.ahead)
+        if self.members.lost_limits and not self.members.ahead:
+            yield blame("backup", "controller", LOST_LIMITS)
         if fault := describe_disk(self._folder, self._error):
             yield blame("disk", "controller", fault)
 
@@ -346,12 +363,26 @@ class Registry:
 
     def _add_live_facts(self, members: Members) -> None:
         members.release = self._facts.release or members.release
+        self._recover(members)
         # Edges and jobs use the first cloud, and a device tries only its first MAX_EDGES addresses.
         members.machines.sort(key=lambda machine: machine.name in self._facts.silent_servers)
         for machine in members.machines:
             machine.place = self._find_place(machine)
             if members.has_lost(self._confirmed.get(machine.key, 0)):
                 members.ahead[machine.name] = self._confirmed[machine.key]
+
+    def _recover(self, members: Members) -> None:
+        """Repeat the removals that a restore has undone, and note the limits that it has lost."""
+        for machine in list(members.machines):
+            number = self._confirmed.get(machine.key, 0)
+            if not members.has_lost(number):
+                continue
+            if (shown := self._shown.get(machine.key)) and members.has_lost(shown.number):
+                recover(members, shown)
+
+            has_heard_of_its_removal = number % 2 == 1
+            if has_heard_of_its_removal and machine in members.machines:
+                members.remove(machine.name)
 
     def _use(self, members: Members) -> None:
         """Put these members into effect.
@@ -363,6 +394,7 @@ class Registry:
             self._changed_at_s = time.monotonic()
 
         self.members = members
+        self._safeguards = sign_safeguards(members, self._own_key)
         self._servers = replace(
             members, machines=[machine for machine in members.machines if machine.tier != "device"]
         )
@@ -401,6 +433,7 @@ class Registry:
                 machine, self._key, has_direct_route=self._facts.has_direct_route
             ),
             controller_hosts=self._hosts,
+            safeguards=self._safeguards if machine.tier in TIERS else None,
         )
 
     def _stat_files(self) -> object:

@@ -50,6 +50,13 @@ class JoinQuery(Tagged, kw_only=True):
     """The token's public key, signed with `key`. So nobody can claim the key of another."""
 
 
+class SignedSafeguards(msgspec.Struct, frozen=True, kw_only=True):
+    """Removals and limits, which a machine keeps for its controller (site/safeguards.py)."""
+
+    content: bytes
+    signature: Annotated[str, msgspec.Meta(max_length=128)]
+
+
 class MembershipQuery(Tagged, kw_only=True):
     """Asks for the machine's membership, now and after each change."""
 
@@ -68,6 +75,8 @@ class MembershipQuery(Tagged, kw_only=True):
     """
     is_leaving: bool = False
     """Whether the sender, an ephemeral member, has stopped and gives up its membership."""
+    safeguards: SignedSafeguards | None = None
+    """Those of the membership that a running node has."""
 
 
 class ServerPlace(msgspec.Struct, frozen=True, kw_only=True):
@@ -109,6 +118,7 @@ class Membership(Tagged, kw_only=True):
     controller_hosts: Annotated[tuple[Host, ...], msgspec.Meta(max_length=4)] = ()
     is_ephemeral: bool = False
     """Whether the machine should leave the site when it stops."""
+    safeguards: SignedSafeguards | None = None
 
 
 class DeviceCall(Tagged, kw_only=True):

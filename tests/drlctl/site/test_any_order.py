@@ -238,6 +238,7 @@ class Story:
             in_use = self.site.release_in_use
             self.site.pass_time(step_s)
             self.check_limits()
+            self.note_repeated_removals()
             if self.site.release_in_use != in_use:
                 self.note_new_release(in_use)
 
@@ -248,6 +249,14 @@ class Story:
                     assert not dropped & machine.peers, "a restore has undone a removal"
                     if ages[machine.release] < ages[release] and release not in self.unsaved:
                         assert release in self.withdrawn, "a restore has undone a release"
+
+    def note_repeated_removals(self) -> None:
+        """A restored controller repeats the removals of which a machine tells it."""
+        if self.site.daemon is not None:
+            banned = self.site.daemon._registry.members.removed
+            for name in self.removed:
+                if self.site.machines[name].key.public in banned:
+                    self.members.pop(name, None)
 
     def note_new_release(self, previous: str) -> None:
         """Note whether the release in use is unsaved, and whether `previous` was withdrawn."""
@@ -275,9 +284,13 @@ class Story:
             assert is_named or machine.peers == self.expect_peers(machine), (
                 "a connected machine has the wrong peers"
             )
-            assert is_named or machine.limits == self.site.limits[self.order], (
-                "a connected machine has the wrong limits"
-            )
+            limits = self.site.limits[self.order]
+            if any(problem.kind == "backup" for problem in self.site.find_problems()):
+                pairs = zip(measure_freedom(machine.limits), measure_freedom(limits), strict=True)
+                has_its_limits = all(taken <= given for taken, given in pairs)
+            else:
+                has_its_limits = machine.limits == limits
+            assert is_named or has_its_limits, "a connected machine has the wrong limits"
             is_named |= self.is_named(machine.name, "release") or self.is_named(
                 "controller", "release"
             )
