@@ -28,7 +28,7 @@ from drlctl.runtime.core.events import (
 )
 from drlctl.runtime.core.permissions import Permissions
 from drlctl.runtime.errors import InvalidConfig, MalformedMessage, OtherVersion
-from drlctl.runtime.messages import Refused, Work
+from drlctl.runtime.messages import DeviceReport, NodeReport, OfferQuery, Ping, Refused, Work
 from drlctl.runtime.transport.codecs.raw import Frame
 from drlctl.runtime.transport.compatibility import NOTICE
 from drlctl.runtime.transport.frames import seal, to_frames, unseal
@@ -42,6 +42,11 @@ REPLACE_AFTER_S = 10.0
 """A connection is replaced when its peer has been lost for this long."""
 CONTROLLER_LOOK_S = 1.5
 """Shortest time between two checks of the connection to the controller, for which no request waits.
+"""
+ANSWERED_AT_ONCE = frozenset((Ping, OfferQuery, DeviceReport, NodeReport))
+"""The messages whose missing reply shows that a connection is dead.
+
+Others may get none, like a training job's heartbeats and cancelled Work, or get it much later.
 """
 
 
@@ -150,7 +155,8 @@ class NodeSockets:
         if send.target == "down":
             return self.router.send(send.peer, frames)
         dealer = self._dealers.get((send.target, send.peer))
-        return dealer is not None and dealer.send(frames)
+        expects_reply = type(send.message) in ANSWERED_AT_ONCE
+        return dealer is not None and dealer.send(frames, expects_reply=expects_reply)
 
     def read(self, endpoint: Endpoint) -> list[Event]:
         """Turn an endpoint's next message or connection change into events.

@@ -534,12 +534,15 @@ class Dealer:
             traffic_bytes[self.address] += wire_bytes
         return frames
 
-    def send(self, frames: Sequence[Frame]) -> bool:
-        """Queue a message; False if the peer is not connected, or its queue is full."""
+    def send(self, frames: Sequence[Frame], *, expects_reply: bool = True) -> bool:
+        """Queue a message; False if the peer is not connected, or its queue is full.
+
+        `expects_reply`: whether `look` should take silence after it for a dead connection.
+        """
         is_sent = _send(self._socket, frames)
         if is_sent:
             size = sum(map(len, frames))
-            self._progress.record_sent(size)
+            self._progress.record_sent(size, expects_reply=expects_reply)
             wire_bytes = estimate_traffic(size)
             self._counted_bytes += wire_bytes
             traffic_bytes[self.address] += wire_bytes
@@ -568,7 +571,7 @@ class Dealer:
         """Whether the watched connection has moved since the last call.
 
         Call it often. It decides as `ConnectionProgress.look` does, and fits the connection's time
-        limits to its round trips. If a message has had no reply for `silence_s`, a new connection
+        limits to its round trips. If an expected reply is missing for `silence_s`, a new connection
         replaces this one, because a proxy or tunnel may acknowledge data and not deliver them.
         """
         if self.monitor is None:

@@ -4,8 +4,8 @@ They tell a slow transfer from a silent peer. Only Linux has them, so other syst
 a slow transfer could take.
 
 `traffic` reads the counters of one connection. `Dealer.look` (sockets.py) passes them to
-`ConnectionProgress.look`, and each such call is a "look". A "question" is a sent message after
-which no message has arrived yet.
+`ConnectionProgress.look`, and each such call is a "look". A "question" is a sent message that
+expects a reply, and after which no message has arrived yet.
 """
 
 from __future__ import annotations
@@ -104,17 +104,14 @@ class Traffic(NamedTuple):
 
 
 class ConnectionProgress:
-    """Tells a slow connection from a silent peer by polling its traffic counters.
-
-    The peer is expected to answer every message.
-    """
+    """Tells a slow connection from a silent peer by polling its traffic counters."""
 
     def __init__(self) -> None:
         self._traffic = Traffic()
         self._has_message = False
         """Whether a message has arrived since the last look."""
         self._has_question = False
-        """Whether a message was sent since the last one arrived."""
+        """Whether a message that expects a reply was sent since the last one arrived."""
         self._new_bytes = 0
         """Bytes sent since the last call of `look`. The kernel may not have them yet."""
         self._question_end = 0
@@ -134,9 +131,9 @@ class ConnectionProgress:
         A heartbeat may have to wait behind such a one.
         """
 
-    def record_sent(self, num_bytes: int) -> None:
+    def record_sent(self, num_bytes: int, *, expects_reply: bool = True) -> None:
         """A message was given to libzmq."""
-        self._has_question = True
+        self._has_question |= expects_reply
         self._new_bytes += num_bytes
         self._largest_bytes = max(self._largest_bytes, num_bytes)
 
@@ -198,7 +195,7 @@ class ConnectionProgress:
         )
 
     def is_silent(self, limit_s: float, at_s: float) -> bool:
-        """Whether a message has had no reply or progress for `limit_s` and a few round trips."""
+        """Whether a question has had no reply or progress for `limit_s` and a few round trips."""
         return (
             at_s - self._waiting_since_s
             > limit_s + self._traffic.allowance_s + self._unseen_transfer_s

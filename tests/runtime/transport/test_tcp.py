@@ -19,6 +19,22 @@ def counts(sent_bytes: int, acknowledged_bytes: int) -> Traffic:
     )
 
 
+def test_an_upload_is_progress_for_the_ping_behind_it(monkeypatch: pytest.MonkeyPatch) -> None:
+    """An earlier one-way message must not pass for the question."""
+    monkeypatch.setattr(sys, "platform", "linux")
+    progress = ConnectionProgress()
+    progress.record_sent(100, expects_reply=False)
+    progress.look(counts(100, 100), 0.0)
+    progress.record_sent(300_000, expects_reply=False)
+    progress.look(counts(300_100, 100), 1.0)
+    progress.record_sent(100)
+    progress.look(counts(300_200, 100_000), 2.0)
+
+    assert progress.look(counts(300_200, 200_000), 3.0)
+    assert not progress.is_silent(10.0, 14.9)
+    assert progress.is_silent(10.0, 15.1)
+
+
 def test_a_question_in_a_deep_buffer_is_progress_and_later_ones_are_not(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
