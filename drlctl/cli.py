@@ -41,6 +41,7 @@ from drlctl.commands import (
 )
 from drlctl.console.exit_codes import report as report_error
 from drlctl.console.output import ProgressLine
+from drlctl.runtime.host.advice import add_site, set_advised_site
 from drlctl.runtime.host.passwords import hide_passwords
 from drlctl.runtime.host.signals import Terminated, raise_on_signal
 
@@ -90,7 +91,10 @@ class Commands(TyperGroup):
 
     def invoke(self, ctx: Any) -> Any:
         """Run the command. `ctx` is typer's context."""
-        return _call(partial(super().invoke, ctx))
+        try:
+            return _call(partial(super().invoke, ctx))
+        finally:
+            set_advised_site(None)
 
     def format_commands(self, ctx: Any, formatter: Any) -> None:
         """Write the commands with their summaries, in groups."""
@@ -141,7 +145,7 @@ def _call(command: Callable[[], object]) -> object:
         raise
     except (Exception, KeyboardInterrupt, Terminated) as exc:
         if _is_usage(exc):
-            exc.message = hide_passwords(exc.message)  # type: ignore[union-attr]
+            exc.message = add_site(hide_passwords(exc.message))  # type: ignore[union-attr]
             raise
         raise typer.Exit(report_error(exc)) from exc
 

@@ -7,6 +7,7 @@ from pathlib import Path
 from drlctl.envs.pairing import ProfiledScenario, pair
 from drlctl.envs.scenario import Scenario, load_scenario
 from drlctl.runtime.errors import InvalidProfile
+from drlctl.runtime.host.advice import quote
 from drlctl.runtime.profiling.profile import Profile, load_profile
 
 PROFILE_DIR = Path(__file__).parent / "profiles"
@@ -47,6 +48,6 @@ def load_shipped_profile(model: str) -> Profile:
         raise InvalidProfile(
             f"drlctl has no profile of model {model!r}, only of"
             f" {', '.join(list_shipped_profiles())}; measure one with `drlctl profile"
-            f" {model}` and pass its path"
+            f" {quote(model)}` and pass its path"
         )
     return load_profile(PROFILE_DIR / f"{model}.json")

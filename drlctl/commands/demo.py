@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import shlex
 from pathlib import Path
 from typing import Annotated
 
@@ -23,6 +22,7 @@ from drlctl.commands.options import (
 from drlctl.commands.targets import prepare_targets
 from drlctl.console.completion import complete_target
 from drlctl.console.output import note, print_json
+from drlctl.runtime.host.advice import quote
 
 FOR_OTHER_MODELS = ("job.num_recordings=2", "evaluation.num_requests=60")
 """Another model must be profiled first, and a slow one stretches the live episodes."""
@@ -87,12 +87,11 @@ def command(
 
     result = run_demo(chosen, out, quick=quick, seed=seed, name=name, model=model)
     options = [f"--set={setting}" for setting in settings]
-    up = shlex.join(["drlctl", "up", scenario, *options, "--bundle", result.bundle])
     lines = [
         chosen.description,
         f"In the simulator, {write_headline(result.summary)}",
         f"report: {result.report}",
-        f"next:   {up}",
+        f"next: drlctl up {quote(scenario, *options)} --bundle {quote(result.bundle)}",
     ]
     if as_json:
         print_json(result)

@@ -13,6 +13,7 @@ from drlctl.console.output import print_table, print_text
 from drlctl.experiments.results.metrics import describe_saving
 from drlctl.runtime.artifacts.manifest import Manifest, VariantInfo
 from drlctl.runtime.artifacts.reading import CLASS
+from drlctl.runtime.host.advice import quote
 from drlctl.runtime.host.extras import is_installed
 from drlctl.runtime.inference.quality import KINDS
 from drlctl.runtime.messages import TensorSpec
@@ -67,12 +68,13 @@ def print_added(built: Built, *, wide: bool) -> None:
     _print_lossy_choices(built, wide=wide)
     _print_remarks(built)
     print_text(
-        f"to deploy it: drlctl init {built.name}, or drlctl release {built.name} if you have a site"
+        f"to deploy it: `drlctl init {quote(built.name)}`, or `drlctl release {quote(built.name)}`"
+        " if you have a site"
     )
     if is_installed("train"):
-        print_text(f"next: drlctl train {built.name}")
+        print_text(f"next: drlctl train {quote(built.name)}")
     else:
-        print_text(f"next: drlctl up {built.name}")
+        print_text(f"next: drlctl up {quote(built.name)}")
 
 
 def _print_inputs_and_settings(built: Built, *, wide: bool) -> None:
@@ -283,8 +285,8 @@ def print_entry(entry: Entry, *, wide: bool) -> None:
         print_text(f"training  {_describe_training(spec)}")
     if entry.manifest is None:
         print_text(
-            f"built     no; `drlctl models build {entry.name}` builds it, `drlctl models split"
-            f" {entry.name}` partitions it"
+            f"built     no; `drlctl models build {quote(entry.name)}` builds it, `drlctl models"
+            f" split {quote(entry.name)}` partitions it"
         )
         return
 

@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING, Annotated
 import typer
 
 from drlctl.console.completion import complete_bundle, complete_scenario, complete_target
+from drlctl.runtime.host.advice import set_advised_site
 
 if TYPE_CHECKING:
     from drlctl.runtime.inference.providers import BackendConfig
@@ -45,10 +46,24 @@ WideOption = Annotated[
         "--wide", help="Print all columns of tables, even if they do not fit the terminal."
     ),
 ]
+
+
+def advise_on_site(folder: Path | None) -> Path | None:
+    """Let advised commands name this site, unless they find it by default. Returns `folder`."""
+    if folder is not None:
+        from drlctl.site.folder import find_site_dir
+
+        is_default = folder.resolve() == find_site_dir().resolve()
+        set_advised_site(None if is_default else folder.absolute())
+    return folder
+
+
 SiteOption = Annotated[
     Path | None,
     typer.Option(
-        "--site", help="Folder of the site [default: $DRLCTL_SITE or ~/.local/share/drlctl/site]."
+        "--site",
+        callback=advise_on_site,
+        help="Folder of the site [default: $DRLCTL_SITE or ~/.local/share/drlctl/site].",
     ),
 ]
 ControllerListenOption = Annotated[

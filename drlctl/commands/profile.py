@@ -21,6 +21,7 @@ from drlctl.commands.options import (
 from drlctl.commands.site_scenario import measure_site
 from drlctl.commands.targets import Targets, prepare_targets
 from drlctl.console.output import ProgressLine, note, print_json, print_table, print_text
+from drlctl.runtime.host.advice import quote
 
 if TYPE_CHECKING:
     from drlctl.envs.scenario import Scenario
@@ -195,7 +196,10 @@ def _profile_site(
         print_json({"profile": profile, "folder": str(folder)})
         return
     _print_variants(profile, wide=wide)
-    print_text("To check the simulator against the site, run `drlctl evaluate --site`")
+    print_text(
+        "To check the simulator against the site, run"
+        f" `drlctl evaluate {quote(profile.model)} --site`"
+    )
 
 
 def _print_variants(profile: Profile, *, wide: bool) -> None:
@@ -249,7 +253,9 @@ def _profile_from_table(
         print_json(profile)
         return
     _print_variants(profile, wide=wide)
-    print_text(f"next: drlctl train SCENARIO --profile {path} --out runs/{profile.model}")
+    print_text(
+        f"next: drlctl train SCENARIO --profile {quote(path)} --out runs/{quote(profile.model)}"
+    )
 
 
 def _attack(model: str) -> Attacked:

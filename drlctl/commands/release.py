@@ -60,7 +60,7 @@ def command(
             help=(
                 "Policy for each MODEL, or for all: pretrained, a heuristic, or a module:Class,"
                 " FILE.py:Class or AGENT.zip that the devices allow with `drlctl join"
-                " --allow-policy` [default: the current one]."
+                " --allow-policy POLICY` [default: the current one]."
             ),
             autocompletion=complete_policy,
         ),

@@ -8,12 +8,13 @@ import time
 from collections import deque
 from collections.abc import Callable
 from contextlib import closing, suppress
+from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any, NoReturn
 
 import msgspec
 import typer
 
-from drlctl.commands.options import JsonOption
+from drlctl.commands.options import JsonOption, SiteOption
 from drlctl.console.output import pause_progress, print_json, print_line, print_text
 
 if TYPE_CHECKING:
@@ -41,6 +42,7 @@ def command(
             "--watch", "-w", help="Refresh until Ctrl-C, showing the last 10 s of requests."
         ),
     ] = False,
+    site: SiteOption = None,
     as_json: JsonOption = False,
 ) -> None:
     """Show the status and health of a running site.
@@ -54,14 +56,17 @@ def command(
     from drlctl.runtime.transport.sockets import Context
     from drlctl.site.local_nodes import find_processes
 
-    addresses, keys = ({one: one for one in address}, "") if address else find_processes()
+    if address and site:
+        raise typer.BadParameter("give either --site or --address", param_hint="--site")
+
+    addresses, keys = ({one: one for one in address}, "") if address else find_processes(site)
     with Context(keys) as context, closing(Questions(context, addresses)) as questions:
         if watch:
             with suppress(KeyboardInterrupt), pause_progress():
                 _watch(questions.ask, as_json=as_json)
             return
         status = questions.ask()
-    guesses = [] if address else _describe_guesses()
+    guesses = [] if address else _describe_guesses(site)
     if as_json:
         print_json(_as_json(status) | {"guesses": guesses})
     else:
@@ -71,14 +76,14 @@ def command(
     raise typer.Exit(1 if status.problems else 0)
 
 
-def _describe_guesses() -> list[str]:
+def _describe_guesses(site: Path | None) -> list[str]:
     """The guessed preprocessing of the site whose controller is on this host."""
     from drlctl.runtime.errors import DrlctlError
     from drlctl.site.folder import find_site_dir
     from drlctl.workflows.modelling.guesses import describe_site_guesses
 
     try:
-        return describe_site_guesses(find_site_dir())
+        return describe_site_guesses(site or find_site_dir())
     except DrlctlError as exc:  # the status matters most when the site's files are damaged
         return [f"the site's models cannot be read: {exc}"]
 

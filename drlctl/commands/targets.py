@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, NamedTuple
 
 import typer
 
+from drlctl.commands.options import advise_on_site
 from drlctl.console.output import note
 from drlctl.runtime.errors import InvalidConfig, describe_unknown_name
 
@@ -90,11 +91,16 @@ def prepare_targets(
     from drlctl.workflows.modelling.question import ask_preprocessing
 
     if site:
-        if samples:
-            raise typer.BadParameter("a site gets samples from `drlctl release --samples`")
-        if preprocess:
-            raise typer.BadParameter("`drlctl release --preprocess` changes a site's preprocessing")
         targets = _split_site_targets(words or ())
+        advise_on_site(Path(targets.scenario) if targets.scenario else None)
+        if samples:
+            raise typer.BadParameter(
+                "a site gets samples from `drlctl release MODEL --samples FOLDER`"
+            )
+        if preprocess:
+            raise typer.BadParameter(
+                "`drlctl release MODEL --preprocess NAME` changes a site's preprocessing"
+            )
     else:
         targets = split_targets(words, has_many_scenarios=has_many_scenarios)
 

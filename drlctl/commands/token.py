@@ -11,6 +11,7 @@ import typer
 
 from drlctl.commands.options import JsonOption, SiteOption
 from drlctl.console.output import note, print_json, print_table
+from drlctl.runtime.host.advice import quote
 
 VALID_HOURS = 24.0
 MAX_HOURS = 87600.0
@@ -176,7 +177,7 @@ def _remove_member(site: Path, name: str) -> None:
         note(
             f"the token {machine.token} is revoked too, so that {name} cannot join again; running"
             " replicas stay, but need a new token for their next start: `drlctl token new"
-            f" {machine.tier} --ephemeral`"
+            f" {quote(machine.tier)} --ephemeral`"
         )
     if missing := wait_for_confirmation(site, machine):
         note(

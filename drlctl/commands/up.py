@@ -26,6 +26,7 @@ from drlctl.commands.options import (
 from drlctl.commands.targets import split_targets
 from drlctl.console.completion import complete_target
 from drlctl.console.output import note, print_line, print_text
+from drlctl.runtime.host.advice import quote
 
 if TYPE_CHECKING:
     from drlctl.envs.scenario import Scenario
@@ -150,7 +151,7 @@ def command(
         if find_site_dir().absolute() != folder:
             note(
                 f"other commands use the site that runs in {find_site_dir()}; for this one, set"
-                f" DRLCTL_SITE={folder}"
+                f" DRLCTL_SITE={quote(folder)}"
             )
         stack.enter_context(attend_job(chosen, nodes, tau, folder, out))
         if workload and chosen.trains_its_model:

@@ -16,6 +16,7 @@ import msgspec
 from drlctl.console.status_line import StatusLine, Wait
 from drlctl.experiments.output.report import Grid, Report
 from drlctl.experiments.output.terminal import print_grid, print_lines, print_report, wrap_line
+from drlctl.runtime.host.advice import add_site
 from drlctl.runtime.host.safe_text import make_printable
 from drlctl.runtime.storage.files import encode_json
 
@@ -61,7 +62,7 @@ def print_table(
 
 def note(*lines: str) -> None:
     """Print lines on stderr: wrapped on a terminal, with the time of day elsewhere."""
-    for text in map(make_printable, lines):
+    for text in map(make_printable, map(add_site, lines)):
         line = wrap_line(text) if sys.stderr.isatty() else f"{time.strftime('%H:%M:%S')} {text}"
         with contextlib.suppress(OSError):  # the log may be on a full disk
             sys.stderr.write(line + "\n")

@@ -15,6 +15,7 @@ import msgspec
 from drlctl.controller.candidate import LoadedRelease
 from drlctl.runtime.artifacts.release import StoredRelease
 from drlctl.runtime.errors import DrlctlError, InvalidRelease
+from drlctl.runtime.host.advice import quote
 from drlctl.runtime.keys.keyring import Keyring
 from drlctl.site.folder import occupy
 from drlctl.site.releases import ReleaseFolder, RolloutState
@@ -35,7 +36,7 @@ class ReleaseSource:
         self.folder = ReleaseFolder(site)
         if not self.folder.numbers():
             raise InvalidRelease(
-                f"{site} has no release: make one with `drlctl release MODEL --site {site}`"
+                f"{site} has no release: make one with `drlctl release MODEL --site {quote(site)}`"
             )
 
         with ExitStack() as stack:

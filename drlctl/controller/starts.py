@@ -11,6 +11,7 @@ from collections.abc import Iterator
 from dataclasses import dataclass, field
 
 from drlctl.monitoring.health import blame
+from drlctl.runtime.host.advice import quote
 from drlctl.runtime.messages import IDLE_PERIOD_S, NodeReport
 from drlctl.runtime.messages.health import Problem
 
@@ -58,8 +59,8 @@ class Starts:
             yield blame(
                 "key",
                 name,
-                f"runs on two machines with one key; run `drlctl token revoke --member {name}`,"
-                " and give each a new token",
+                "runs on two machines with one key; run"
+                f" `drlctl token revoke --member {quote(name)}`, and give each a new token",
             )
         number = sum(at_s - each_s < RESTARTS_S for each_s in self._restarted_at_s)
         if number >= MAX_RESTARTS:

@@ -11,6 +11,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator, Sequence
 
 from drlctl.runtime.core.node_spec import describe_other_version
+from drlctl.runtime.host.advice import quote
 from drlctl.runtime.keys.identity import split_address
 from drlctl.runtime.messages import DeviceReport, NodeReport, NodeTelemetry, StatusReport
 from drlctl.runtime.messages.health import PROBLEM_KINDS, UNREACHED, Problem, ProblemKind
@@ -44,12 +45,13 @@ def judge_node(name: str, report: StatusReport | DeviceReport | NodeReport) -> I
         )
     yield from _judge_goals(name, report)
 
-    drifts = [drift.describe() for drift in report.drift if drift.is_beyond_limit]
+    drifts = [drift for drift in report.drift if drift.is_beyond_limit]
     if drifts:
         yield blame(
             "drift",
             name,
-            f"sees drift: {drifts[0]}; if that lasts, run `drlctl train --site --release`",
+            f"sees drift: {drifts[0].describe()}; if that lasts, run"
+            f" `drlctl train {quote(drifts[0].model, '--site')} --release`",
         )
 
     yield from _judge_links(name, report)

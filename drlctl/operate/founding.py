@@ -331,7 +331,8 @@ def prepare_controller(
     """
     if is_served(folder):
         raise InvalidConfig(
-            f"another controller serves {folder}; `drlctl release --bundle` changes its policy"
+            f"another controller serves {folder}; `drlctl release --bundle FOLDER` changes its"
+            " policy"
         )
     if bundle is None or _is_released_and_outdated(folder, bundle):
         read_members(folder)  # raises if there is no site, because a new one needs a bundle
@@ -399,7 +400,7 @@ def prepare_node(
     except InvalidConfig as exc:
         raise InvalidConfig(
             f"{folder / subfolder} has lost keys/own.key: restore it from a backup, or delete that"
-            " folder and `drlctl token revoke --member` its node"
+            " folder and remove its node with `drlctl token revoke --member NAME`"
         ) from exc
 
     controller_key = Keyring(folder / "keys").own.public

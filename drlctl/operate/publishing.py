@@ -403,8 +403,8 @@ def _check_not_worse(
     text = f"the new version of {new.model} {finding.text}"
     if finding.is_worse:
         raise InvalidRelease(
-            f"{text}; check its weights, classes and preprocessing, or release it anyway with"
-            " `drlctl release --force`"
+            f"{text}; check its weights, classes and preprocessing, or repeat the command with"
+            " --force to release it anyway"
         )
     tell(text)
 

@@ -21,6 +21,7 @@ from drlctl.experiments.studies.fit.run import TrainedVersion
 from drlctl.operate.publishing import publish
 from drlctl.runtime.artifacts.release import Release
 from drlctl.runtime.errors import InvalidRelease
+from drlctl.runtime.host.advice import quote
 from drlctl.runtime.messages import RolloutView
 from drlctl.runtime.models.registry import switch_version
 from drlctl.site.releases import Order, ReleaseFolder, RolloutMode, RolloutState
@@ -66,7 +67,7 @@ def release_trained(
     class or client, and like `publish`. That was measured on the devices' data, which count
     for more than the model's stored examples.
     """
-    override = f"`drlctl release {version.folder} --force` releases it anyway"
+    override = f"`drlctl release {quote(version.folder)} --force` releases it anyway"
     if not version.comparison.is_better:
         raise InvalidRelease(f"{version.describe()}; {override}")
 

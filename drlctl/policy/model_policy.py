@@ -32,6 +32,7 @@ from drlctl.agents.learned.bundle import (
 )
 from drlctl.envs.cost.model import CostModel
 from drlctl.runtime.errors import InvalidBundle
+from drlctl.runtime.host.advice import quote
 
 PRETRAINED = "pretrained"
 REFUSAL = "the own policy"
@@ -64,10 +65,11 @@ class ModelPolicy(NamedTuple):
         """A sentence for the owner if this is not the policy that was released; else empty."""
         if not self.is_substitute:
             return ""
+        model = self.cost_model.model
         return (
-            f"the policy for {self.cost_model.model} was trained by an older drlctl, so the"
-            " pretrained policy decides in its place; run `drlctl train --site --release`,"
-            " or accept that with `drlctl release --policy pretrained --no-canary`"
+            f"the policy for {model} was trained by an older drlctl, so the pretrained policy"
+            f" decides in its place; run `drlctl train {quote(model)} --site --release`, or accept"
+            f" that with `drlctl release {quote(model)} --policy pretrained --no-canary`"
         )
 
     @property

@@ -77,7 +77,7 @@ def find_allowed(policy_spec: str, allowed: Sequence[str]) -> str:
         return target
     raise NotAllowed(
         f"{REFUSAL} {policy_spec} is not allowed here, or its file differs: copy it to the device,"
-        " and run `drlctl join --allow-policy`"
+        " and run `drlctl join --allow-policy POLICY`"
     )
 
 

@@ -39,6 +39,7 @@ from drlctl.runtime.artifacts.losses import (
     find_techniques,
 )
 from drlctl.runtime.artifacts.manifest import load_manifest
+from drlctl.runtime.host.advice import quote
 from drlctl.runtime.host.software import SOFTWARE_VERSION
 from drlctl.runtime.messages import Decision
 from drlctl.runtime.profiling.profile import Profile
@@ -52,7 +53,7 @@ SCENARIO = "local"
 """The scenario that gives deadline, objective and codecs by default."""
 NOTHING_TO_DEGRADE = (
     "graceful degradation has no effect on %s, which has no usable smaller variant; give about 100"
-    " typical inputs with --samples FOLDER, or if you have, see `drlctl models show`"
+    " typical inputs with --samples FOLDER, or if you have, see `drlctl models show MODEL`"
 )
 LEARNED_FIELDS = (
     "job",
@@ -137,8 +138,8 @@ def follow_site_config(
         return general
 
     tell(
-        f"the trained policy for {profile.model} follows this change; `drlctl train --site` may"
-        " find a better one now"
+        f"the trained policy for {profile.model} follows this change;"
+        f" `drlctl train {quote(profile.model)} --site` may find a better one now"
     )
     fresh = general.bundle.manifest
     manifest = replace(

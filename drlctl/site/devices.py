@@ -213,8 +213,8 @@ class SiteDevice:
         played: PlayedEpisode | None = self._call(order, PlayedEpisode | None)
         if played is None:
             log.warning(
-                "%s decides from this host, over the network; `drlctl join --allow-policy` lets a"
-                " device run it",
+                "%s decides from this host, over the network; `drlctl join --allow-policy POLICY`"
+                " lets a device run it",
                 policy.name,
             )
         return played

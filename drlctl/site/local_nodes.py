@@ -21,14 +21,15 @@ from drlctl.site.members import has_members, read_members
 NOTHING_RUNS = "no system is running on this host; start one, or give the --address of a device"
 
 
-def list_machines() -> dict[Path, Machine]:
+def list_machines(site: Path | None = None) -> dict[Path, Machine]:
     """The machines of this host, by their folders.
 
     The nodes in the site's folder come first, and then the one that `drlctl join` runs.
+    Without `site`, that is the default folder.
 
     Raises InvalidConfig.
     """
-    folders = [*sorted(find_site_dir().glob(f"{NODE_NAME}*")), get_machine_dir()]
+    folders = [*sorted((site or find_site_dir()).glob(f"{NODE_NAME}*")), get_machine_dir()]
     return {folder: machine for folder in folders if (machine := read_machine(folder)) is not None}
 
 
@@ -52,16 +53,20 @@ def find_device() -> str:
     raise PeerLost(NOTHING_RUNS)
 
 
-def find_processes() -> tuple[dict[str, str], str]:
+def find_processes(named: Path | None = None) -> tuple[dict[str, str], str]:
     """The addresses of a site's processes by name, and the folder of the keys for them.
 
     The processes are the controller and the site's nodes on this host, including stopped ones.
+    `named`: the folder of the site, if it is not the default one.
 
     Raises PeerLost if this host belongs to no site, and InvalidConfig.
     """
-    site = find_site_dir()
-    machines = list_machines()
-    joined = machines.get(get_machine_dir())
+    site = named or find_site_dir()
+    if named and not has_members(site):
+        raise InvalidConfig(f"{site} is no site; --site takes the folder that was given to `init`")
+
+    machines = list_machines(site)
+    joined = None if named else machines.get(get_machine_dir())
 
     # The site that `drlctl init` has made here counts, unless its controller is stopped and this
     # host has joined another site.

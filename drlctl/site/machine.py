@@ -26,6 +26,7 @@ import msgspec
 from msgspec.structs import replace
 
 from drlctl.runtime.errors import InvalidConfig, MalformedMessage, NotAllowed, PeerLost
+from drlctl.runtime.host.advice import quote
 from drlctl.runtime.inference.providers import BackendConfig
 from drlctl.runtime.keys.identity import OwnKey
 from drlctl.runtime.keys.keyring import METRICS_TOKEN, Keyring, has_key, make_keys
@@ -316,7 +317,8 @@ def _join_unless_member(folder: Path, token: Token, name: str, host: str) -> Mac
     if token.tier != known.membership.tier:
         raise InvalidConfig(
             f"{folder} has joined as {known.membership.tier}, and the token is for a new"
-            f" {token.tier}: run `drlctl token revoke --member {known.membership.name}` on the"
+            f" {token.tier}: run `drlctl token revoke --member {quote(known.membership.name)}`"
+            " on the"
             " controller's host first, or give another --folder"
         )
     return known

@@ -28,6 +28,7 @@ from msgspec.structs import replace
 
 from drlctl.monitoring.health import blame
 from drlctl.runtime.errors import DrlctlError, NotAllowed
+from drlctl.runtime.host.advice import quote
 from drlctl.runtime.host.logs import log_state
 from drlctl.runtime.keys.keyring import Holder, Keyring, hold_allowed
 from drlctl.runtime.messages import (
@@ -233,7 +234,7 @@ class Registry:
             elif name not in heard:
                 advice = (
                     "if that lasts, check its power and network, or run `drlctl token revoke"
-                    f" --member {name}`"
+                    f" --member {quote(name)}`"
                 )
                 yield blame("down", name, f"has joined, but does not report; {advice}")
             if self.is_ahead(machine.key):

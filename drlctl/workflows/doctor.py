@@ -19,6 +19,7 @@ import psutil
 
 from drlctl.runtime.artifacts.manifest import MANIFEST_NAME, load_manifest
 from drlctl.runtime.errors import DrlctlError
+from drlctl.runtime.host.advice import quote
 from drlctl.runtime.host.extras import list_requirements
 from drlctl.runtime.host.limits import count_usable_processors, read_free_memory_bytes
 from drlctl.runtime.host.software import find_version
@@ -97,15 +98,15 @@ def _check_packages(extra: str) -> Check | None:
     found = {name: find_version(name) for name in list_requirements(extra) if name != "onnxruntime"}
     versions = ", ".join(f"{name} {number or 'MISSING'}" for name, number in found.items())
     name = f"extra {extra}" if extra else "packages"
-    install = f"drlctl doctor --install {extra}".strip()
+    install = f"`drlctl doctor {quote('--install', extra)}`"
     if not all(found.values()):
         missing = Check(
-            name=name, verdict="warn" if extra else "fail", detail=versions, fix=install
+            name=name, verdict="warn" if extra else "fail", detail=versions, fix=f"run {install}"
         )
         return missing if extra in USUAL_EXTRAS else None
 
     if problem := run_trials(extra):
-        fix = f"`{install}` installs supported versions; if you have those, reinstall them"
+        fix = f"{install} installs supported versions; if you have those, reinstall them"
         return Check(name=name, verdict="fail", detail=f"{problem} ({versions})", fix=fix)
     actions = ", ".join(trial.action for trial in TRIALS if trial.extra == extra)
     return Check(name=name, verdict="ok", detail=f"can {actions} ({versions})")
@@ -121,7 +122,9 @@ def _check_inference() -> list[Check]:
     except ImportError as exc:
         detail = f"cannot import onnxruntime: {exc}"
         return [
-            Check(name="inference", verdict="fail", detail=detail, fix="drlctl doctor --install")
+            Check(
+                name="inference", verdict="fail", detail=detail, fix="run `drlctl doctor --install`"
+            )
         ]
 
     from drlctl.runtime.inference.accelerators import (

@@ -23,9 +23,10 @@ from drlctl.operate.local_site import find_free_port
 from drlctl.runtime.artifacts.examples import load_examples
 from drlctl.runtime.artifacts.manifest import Manifest, load_manifest
 from drlctl.runtime.errors import InvalidConfig
+from drlctl.runtime.host.advice import set_advised_site
 from drlctl.runtime.inference.own_inputs import OwnInputs
 from drlctl.runtime.models.build import ensure_model, ensure_models
-from drlctl.site.folder import get_temporary_site_dir, occupy
+from drlctl.site.folder import find_site_dir, get_temporary_site_dir, occupy
 from drlctl.workflows.modelling.sites import remember_site
 from drlctl.workflows.profiles.profiling import adapt_to_model
 
@@ -67,9 +68,12 @@ def occupy_temporary_site() -> Iterator[Path]:
     ):
         shutil.rmtree(folder, ignore_errors=True)  # a killed `up` leaves its site behind
         remember_site(folder)
+        if find_site_dir().absolute() != folder:
+            set_advised_site(folder)
         try:
             yield folder
         finally:
+            set_advised_site(None)
             shutil.rmtree(folder, ignore_errors=True)
 
 

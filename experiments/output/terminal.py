@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING, TextIO
 from msgspec.structs import replace
 
 from drlctl.experiments.output.report import Facts, Grid, Report, Text
+from drlctl.runtime.host.advice import COMMAND, add_site
 from drlctl.runtime.host.safe_text import make_printable
 
 if TYPE_CHECKING:
@@ -24,6 +25,8 @@ GAP = 2
 """Blanks between two columns."""
 PROSE_CHARS = 24
 """Least width of a column of free text."""
+GLUE = "\0"
+"""Stands for a blank at which no line may break. Printable text does not contain it."""
 
 
 def print_report(report: Report, file: TextIO | None = None, *, wide: bool = False) -> None:
@@ -134,7 +137,7 @@ def print_lines(lines: Iterable[str], file: TextIO | None = None, *, wrap: bool 
     grep.
     """
     stream = file or sys.stdout
-    for line in map(make_printable, lines):
+    for line in map(make_printable, map(add_site, lines)):
         stream.write((wrap_line(line) if wrap or stream.isatty() else line) + "\n")
     stream.flush()
 
@@ -142,12 +145,14 @@ def print_lines(lines: Iterable[str], file: TextIO | None = None, *, wrap: bool 
 def wrap_line(line: str) -> str:
     """Wrap a line to the terminal's width.
 
-    Continuation lines are indented by two blanks more than the first.
+    Continuation lines are indented by two blanks more than the first. An advised command stays
+    on one line, so that it can be copied.
     """
     width = shutil.get_terminal_size().columns
-    if len(line) > width:
-        return _fill(line, width, " " * (len(line) - len(line.lstrip()) + 2))
-    return line
+    if len(line) <= width:
+        return line
+    glued = COMMAND.sub(lambda command: command[0].replace(" ", GLUE), line)
+    return _fill(glued, width, " " * (len(line) - len(line.lstrip()) + 2)).replace(GLUE, " ")
 
 
 def _fill(text: str, width: int, indent: str = "") -> str:

@@ -9,6 +9,7 @@ from contextlib import contextmanager
 from importlib.util import find_spec
 
 from drlctl.runtime.errors import InvalidInput, MissingExtra
+from drlctl.runtime.host.advice import quote
 
 EXTRAS = {
     "site": ("onnx", "scipy"),
@@ -68,7 +69,7 @@ def make_extra_error(what: str, *extras: str) -> MissingExtra:
     missing = " and ".join(FEATURES.get(extra, extra) for extra in extras)
     return MissingExtra(
         f"{what} needs {missing} support, which is not installed; run `drlctl doctor --install"
-        f" {' '.join(extras)}`"
+        f" {quote(*extras)}`"
     )
 
 

@@ -18,6 +18,7 @@ from datetime import UTC, datetime
 
 import msgspec
 
+from drlctl.runtime.host.advice import add_site
 from drlctl.runtime.host.passwords import hide_passwords
 from drlctl.runtime.host.safe_text import make_printable, make_printable_block
 
@@ -110,7 +111,7 @@ class TextLines(logging.Formatter):
             f" {name}={_format_value(value)}"
             for name, value in getattr(record, "details", {}).items()
         )
-        return make_printable(super().formatMessage(record) + details)
+        return make_printable(add_site(super().formatMessage(record) + details))
 
 
 class JsonLines(logging.Formatter):

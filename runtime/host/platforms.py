@@ -15,6 +15,6 @@ def require_posix() -> None:
     if not hasattr(signal, "SIGHUP"):
         raise InvalidConfig(
             "nodes and the controller need Linux or macOS: on Windows, start them in WSL or on"
-            " another host. Training, `drlctl evaluate --simulated` and `drlctl infer --address`"
-            " work here"
+            " another host. Training, `drlctl evaluate --simulated` and"
+            " `drlctl infer --address DEVICE` work here"
         )

@@ -12,6 +12,7 @@ from typing import Annotated, Literal, get_args
 
 import msgspec
 
+from drlctl.runtime.host.advice import quote
 from drlctl.runtime.messages.common import Count, Fraction, Name, NotNegative
 
 MAX_VERDICTS = 8
@@ -37,13 +38,13 @@ SERVER_TEXTS: dict[ServerState, str] = {
 REMEDIES: dict[Remedy, str] = {
     "samples": (
         "Smaller variants need about 100 samples with varied predictions.\n"
-        "Run: drlctl release --degrade --samples FOLDER"
+        "Run: drlctl release {model} --degrade --samples FOLDER"
     ),
     "degrade": "To allow smaller variants, run: drlctl release --degrade",
-    "policy": "To use all machines and variants, run: drlctl release --policy pretrained",
+    "policy": "To use all machines and variants, run: drlctl release {model} --policy pretrained",
     "hardware": "Use a smaller model or faster machines, or raise the SLO with --slo.",
 }
-"""What to do about a verdict. A command must fit on its line, so that users can copy it."""
+"""What to do about a verdict. A command ends its line, so that users can copy it."""
 
 
 class ServerTime(msgspec.Struct, frozen=True, array_like=True):
@@ -132,17 +133,19 @@ class SloVerdict(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
             lines += self._describe_outage()
         else:
             lines.append(f"SLO infeasible: the fastest machine needs {_format_time(self.least_s)}.")
-        if self.remedy:
-            lines += REMEDIES[self.remedy].splitlines()
+        lines += self._describe_remedy()
         return [heading, *(f"  {line}" for line in lines)]
 
     def describe_infeasible(self, device: str) -> str:
         """The sentence for the site's list of problems, if no machine can meet the SLO."""
-        remedy = " ".join(REMEDIES.get(self.remedy, "").splitlines())
+        remedy = " ".join(self._describe_remedy())
         return (
             f"SLO infeasible on {device}: {self.model} needs {_format_time(self.least_s)} or more"
             f" on the fastest machine, but the SLO is {_format_time(self.slo_s)}. {remedy}"
         )
+
+    def _describe_remedy(self) -> list[str]:
+        return REMEDIES.get(self.remedy, "").format(model=quote(self.model)).splitlines()
 
     def _describe_full_model(self) -> str:
         if self.full_model is None:

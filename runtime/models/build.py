@@ -23,6 +23,7 @@ from typing import NamedTuple
 import msgspec
 
 from drlctl.runtime.errors import InvalidInput, UnknownModel
+from drlctl.runtime.host.advice import quote
 from drlctl.runtime.host.extras import needs_extra
 from drlctl.runtime.host.progress import Progress, ignore_progress
 from drlctl.runtime.host.software import SOFTWARE_VERSION
@@ -59,7 +60,7 @@ def ensure_model(name: str, progress: Progress = ignore_progress) -> Path:
         return directory
     if name not in ZOO:
         raise UnknownModel(
-            f"the folder of {name!r} is gone; `drlctl models build {name}` builds it again"
+            f"the folder of {name!r} is gone; `drlctl models build {quote(name)}` builds it again"
         )
     directory = _locate_in_zoo(name)
     ensure_folder(directory, partial(_write, ZOO[name], None, progress))

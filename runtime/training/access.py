@@ -22,6 +22,7 @@ from msgspec.structs import replace
 from drlctl.runtime.config.factories import find_allowed_code
 from drlctl.runtime.config.parsing import FilePath, NameOrPath, list_named_files
 from drlctl.runtime.errors import InvalidConfig, NotAllowed
+from drlctl.runtime.host.advice import quote
 from drlctl.runtime.messages import DataSpec, FitJob, NetworkSpec, Role
 from drlctl.runtime.models.networks import NETWORKS
 from drlctl.runtime.storage.files import resolve_below
@@ -125,8 +126,8 @@ class TrainingAccess(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_f
         if (target := find_allowed_code(name, self.strategies)) is None:
             raise NotAllowed(
                 f"the strategy {name} is not allowed here, or its file differs: name it with"
-                " `drlctl fit --strategy`; on a site, also copy it to this machine, and give"
-                " `drlctl init` or `drlctl join` its name with --allow-policy"
+                " `drlctl fit --strategy STRATEGY`; on a site, also copy it to this machine, and"
+                " give `drlctl init` or `drlctl join` its name with --allow-policy"
             )
         return target
 
@@ -196,8 +197,8 @@ def check_files(config: msgspec.Struct, allowed: Collection[str], origin: Path) 
             for folder in (str(origin.parent), *allowed)
         ):
             raise NotAllowed(
-                f"{origin} uses {name!r}, which is outside its folder: if you trust it, run `drlctl"
-                f" --allow {path} ...`"
+                f"{origin} uses {name!r}, which is outside its folder: if you trust it, repeat the"
+                f" command with --allow {quote(path)} directly after the word drlctl"
             )
 
 

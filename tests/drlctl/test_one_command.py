@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import re
 import socket
 from pathlib import Path
 
@@ -193,7 +194,7 @@ def test_up_then_the_advised_release_then_down(run_here: RunHere, tmp_path: Path
         assert (verdict["outage"], verdict["remedy"]) == ("late", "samples")
         assert verdict["full_model"]["compute_s"] == pytest.approx(0.6, rel=0.05)
         assert [server["state"] for server in verdict["servers"]] == ["usable", "usable"]
-        assert "drlctl release --degrade --samples FOLDER" in run("status")
+        assert re.search(r"drlctl release \S+ --degrade --samples FOLDER", run("status"))
 
         said = run("release", "--degrade", "--samples", "images")
         assert "no canary was needed" in said

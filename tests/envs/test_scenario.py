@@ -84,7 +84,7 @@ def test_a_file_from_elsewhere_uses_only_what_the_user_allows(
     folder.mkdir()
     (folder / "link").symlink_to("/etc")
     (folder / "mine.toml").write_text(f'name = "mine"\n{text}')
-    with pytest.raises(NotAllowed, match=r"drlctl --allow "):
+    with pytest.raises(NotAllowed, match=r"with --allow "):
         load_scenario(folder / "mine.toml")
     allowed = name if name != ".." else str(tmp_path)
     load_scenario(folder / "mine.toml", [allowed])

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import io
 import os
-import shlex
 import zipfile
 from collections.abc import Mapping, Sequence
 from pathlib import Path
@@ -12,6 +11,7 @@ from pathlib import Path
 import numpy as np
 import onnxruntime
 
+from drlctl.runtime.host.advice import quote
 from drlctl.runtime.models.datasets.stand_ins import make_stand_ins
 from drlctl.runtime.models.spec.zoo import make_valid_name
 from drlctl.runtime.storage.files import write_atomically
@@ -44,13 +44,15 @@ def advise_release(
     else:
         return f"To offload it, rerun with {CAPTURE}=FOLDER, which saves it as a file"
 
-    add = shlex.join(["drlctl", "models", "add", *arguments, "--name", name])
     hint = (
         ""
         if folder
         else f". If it has variable shapes or takes text, first rerun with {CAPTURE}=FOLDER"
     )
-    return f"To offload it, run `{add}` and `drlctl release {name}` on your site{hint}"
+    return (
+        f"To offload it, run `drlctl models add {quote(*arguments)} --name {quote(name)}` and"
+        f" `drlctl release {quote(name)}` on your site{hint}"
+    )
 
 
 def _make_example(

@@ -23,6 +23,7 @@ from drlctl.experiments.results.runs import JOBS_NAME, RunFolder, create_run, lo
 from drlctl.experiments.studies.fit.run import FitLedger, FitRun
 from drlctl.runtime.config.parsing import decode_config
 from drlctl.runtime.errors import InvalidConfig, InvalidInput
+from drlctl.runtime.host.advice import quote
 from drlctl.runtime.host.progress import Progress
 from drlctl.runtime.messages import FitJob
 from drlctl.runtime.models.build import ensure_models
@@ -149,27 +150,19 @@ def resume(
 
 def explain_resuming(run: FitRun) -> str:
     """A line of text about what an interrupted run has kept, and the command that continues it."""
+    resume = f"`drlctl fit --resume {quote(run.folder)}`"
     if not run.unplayed:
-        return f"every job is finished: `drlctl fit --resume {run.folder}` prints the table again"
+        return f"every job is finished: {resume} prints the table again"
     if (Path(run.folder) / MACHINES_NAME).exists():
-        return (
-            f"`drlctl fit --resume {run.folder}` continues from the last round that the server has"
-            " saved"
-        )
+        return f"{resume} continues from the last round that the server has saved"
 
     count = len(run.jobs) + len(run.left_out) + len(run.unplayed)
     interrupted = run.unplayed[0]
     ended = f"{len(run.jobs)} of {count} jobs are finished and kept; " if count > 1 else ""
     if _has_state(RunFolder(Path(run.folder)), interrupted):
-        return (
-            f"{ended}the saved state of {interrupted} is kept: `drlctl fit --resume {run.folder}`"
-            " continues from there"
-        )
+        return f"{ended}the saved state of {interrupted} is kept: {resume} continues from there"
 
-    return (
-        f"{ended}{interrupted} has no saved state yet: `drlctl fit --resume {run.folder}` starts it"
-        " again"
-    )
+    return f"{ended}{interrupted} has no saved state yet: {resume} starts it again"
 
 
 def read_jobs(folder: RunFolder) -> list[FitJob]:

@@ -21,6 +21,7 @@ from drlctl.runtime.artifacts.manifest import MANIFEST_NAME, Manifest, load_mani
 from drlctl.runtime.artifacts.tensor_types import TensorType
 from drlctl.runtime.config.factories import import_from_here
 from drlctl.runtime.errors import InvalidConfig, InvalidModel
+from drlctl.runtime.host.advice import quote
 from drlctl.runtime.host.extras import needs_extra
 from drlctl.runtime.host.progress import Progress
 from drlctl.runtime.inference.early_exit import take_exits
@@ -240,7 +241,7 @@ def _specify(
 
     if (folder := find_folder(lack.model)) and (guess := read_guess(load_manifest(folder))):
         hint = (
-            f"`drlctl models confirm {lack.model}` keeps the guess of an earlier drlctl,"
+            f"`drlctl models confirm {quote(lack.model)}` keeps the guess of an earlier drlctl,"
             f" {format_options(guess)}"
         )
         raise UnknownPreprocessing(lack.model, lack.missing, hint)
@@ -256,7 +257,7 @@ def _complete_options(target: str, named: ModelOptions, reset: Sequence[str]) ->
     if not named.name and is_source(target) and (own_name := choose_name(target)) != name:
         note(
             f"{name} is another file's model, so this one is called {own_name}; `drlctl models add"
-            f" --name {name}` would replace that one"
+            f" {quote(target)} --name {quote(name)}` would replace that one"
         )
         name = own_name
 
@@ -266,7 +267,7 @@ def _complete_options(target: str, named: ModelOptions, reset: Sequence[str]) ->
         listed = ", ".join(sorted(set(map(name_option, fields))))
         note(
             f"{name} keeps its earlier {listed}; to start afresh, first run `drlctl models remove"
-            f" {name}`"
+            f" {quote(name)}`"
         )
     return replace(merge_options(kept, named), name=name)
 
@@ -305,7 +306,7 @@ def resolve_model(
             raise InvalidConfig(
                 f"preparing {target} would replace your model {name!r}, which may come from another"
                 f" file or have been changed since; give {name} to use that model, or run `drlctl"
-                f" models add {target}`, perhaps with another --name"
+                f" models add {quote(target)}`, perhaps with another --name"
             )
         _prepare(target, options, ask)
 

@@ -24,6 +24,7 @@ from drlctl.runtime.artifacts.examples import (
 )
 from drlctl.runtime.artifacts.manifest import Manifest, load_manifest, write_manifest
 from drlctl.runtime.errors import InvalidConfig, UnknownModel
+from drlctl.runtime.host.advice import quote
 from drlctl.runtime.inference.engine import Engine, make_random_inputs
 from drlctl.runtime.media.images import ImageFiles
 from drlctl.runtime.models.building.trial_inputs import find_parameters
@@ -70,8 +71,8 @@ def _advise_stop(site: Path, name: str) -> str:
     if site.parent.name == UP_NAME:
         return "first stop `drlctl up`"
     return (
-        f"first run `drlctl release --remove {name} --site {site}`, or stop the site with `drlctl"
-        f" down {site}`"
+        f"first run `drlctl release --remove {quote(name)} --site {quote(site)}`, or stop the site"
+        f" with `drlctl down {quote(site)}`"
     )
 
 

@@ -19,6 +19,7 @@ from drlctl.envs.scenario import Scenario
 from drlctl.runtime.artifacts.examples import load_sample_results
 from drlctl.runtime.artifacts.manifest import load_manifest
 from drlctl.runtime.errors import InvalidProfile, UnknownModel
+from drlctl.runtime.host.advice import quote
 from drlctl.runtime.models.build import ensure_model, find_model
 from drlctl.runtime.profiling.profile import Profile, load_profile, write_bits
 
@@ -137,7 +138,7 @@ def _check_model(profile: Profile) -> None:
 
     raise InvalidProfile(
         f"model {profile.model!r} was built again after this measurement, with {change}; measure it"
-        f" again with `drlctl profile {profile.model}`, or add the measured build with"
+        f" again with `drlctl profile {quote(profile.model)}`, or add the measured build with"
         " `drlctl models add FOLDER`"
     )
 

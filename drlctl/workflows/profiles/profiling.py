@@ -55,7 +55,7 @@ def ensure_pair(scenario: Scenario, model: str = "", path: Path | None = None) -
         note(
             f"{found.profile.model} has no sample data, so accuracy is not measured: inputs are"
             " random, and simulations count every exact response as correct and every lossy one as"
-            " wrong; to measure it, use `drlctl models add --data`"
+            " wrong; to measure it, use `drlctl models add FILE --data FOLDER`"
         )
     return found
 

@@ -123,7 +123,7 @@ def test_the_text_has_times_bandwidth_outage_and_remedy() -> None:
         "  hall       80 ms  needs 1 Mbit/s or more to meet the SLO",
         "  Outage: expect late responses; the full model takes 620 ms.",
         "  Smaller variants need about 100 samples with varied predictions.",
-        "  Run: drlctl release --degrade --samples FOLDER",
+        "  Run: drlctl release tiny --degrade --samples FOLDER",
     ]
 
 
