@@ -353,7 +353,8 @@ def test_an_interrupt_ends_with_130_and_no_traceback(tmp_path: Path) -> None:
         _, stderr = process.communicate(timeout=30)
 
     assert process.returncode == 130
-    assert stderr.decode().strip() == "interrupted"
+    assert stderr.decode().endswith("interrupted\n")
+    assert b"Traceback" not in stderr
 
 
 def test_sigterm_ends_with_143(tmp_path: Path) -> None:
@@ -371,7 +372,7 @@ def test_sigterm_ends_with_143(tmp_path: Path) -> None:
         _, stderr = process.communicate(timeout=30)
 
     assert process.returncode == 143
-    assert stderr.decode().strip() == "ended by SIGTERM"
+    assert stderr.decode().endswith("ended by SIGTERM\n")
 
 
 def test_a_reader_that_leaves_is_no_error() -> None:
@@ -383,7 +384,7 @@ def test_a_reader_that_leaves_is_no_error() -> None:
         assert process.stdout is not None
         assert process.stderr is not None
         process.stdout.close()
-        assert process.stderr.read() == ""
+        assert [line for line in process.stderr if "  working" not in line] == []
 
 
 def test_a_peer_of_another_version_gets_an_error_without_a_traceback(

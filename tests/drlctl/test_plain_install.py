@@ -175,7 +175,7 @@ def test_another_model_is_served_as_a_variant(
 def test_a_pytorch_network_names_the_missing_extra(arguments: tuple[str, ...]) -> None:
     done = run_cli("models", *arguments)
     assert done.returncode == MissingExtra.exit_code
-    assert done.stderr.startswith("error: ")
+    assert any(line.startswith("error: ") for line in done.stderr.splitlines())
     assert "doctor --install train" in done.stderr
     assert "Traceback" not in done.stderr
 

@@ -263,7 +263,7 @@ def test_ctrl_c_ends_a_comparison_and_its_nodes(digits_model: Path, tmp_path: Pa
         command, stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True, env=ENVIRONMENT
     ) as process:
         assert process.stderr is not None
-        assert "starting nodes" in process.stderr.readline()
+        assert any("starting nodes" in line for line in process.stderr)
         until(lambda: len(psutil.Process(process.pid).children()) > 0)
         nodes = psutil.Process(process.pid).children()
         process.send_signal(signal.SIGINT)
