@@ -33,7 +33,7 @@ from drlctl.runtime.config.parsing import (
 from drlctl.runtime.core.policy import RequestLimits
 from drlctl.runtime.core.topology import UNPROFILED_KEYS, UNPROFILED_TIER_KEYS, Topology
 from drlctl.runtime.errors import InvalidConfig, describe_unknown_name
-from drlctl.runtime.host.passwords import hide_passwords
+from drlctl.runtime.host.passwords import redact_url
 from drlctl.runtime.messages import TIERS, FitJob
 from drlctl.runtime.messages.common import AtLeastOne, Count, Fraction, NotNegative
 from drlctl.runtime.messages.goals import NO_GOALS, DeviceGoals, Goals
@@ -598,7 +598,7 @@ def read_scenario(path: Path) -> Scenario:
 
 def redact_scenario(scenario: Scenario) -> Scenario:
     """The scenario without the passwords of URLs, as the folders of runs keep it."""
-    site = replace(scenario.site, traces_url=hide_passwords(scenario.site.traces_url))
+    site = replace(scenario.site, traces_url=redact_url(scenario.site.traces_url))
     return replace(scenario, site=site)
 
 

@@ -25,7 +25,7 @@ from drlctl.envs.scenario import Scenario, decode_scenario, extend_tables, merge
 from drlctl.runtime.config.parsing import list_named_files, parse_setting
 from drlctl.runtime.core.policy import RequestLimits
 from drlctl.runtime.errors import InvalidConfig
-from drlctl.runtime.host.passwords import hide_password, hide_passwords
+from drlctl.runtime.host.passwords import redact_url
 from drlctl.runtime.messages import TIERS
 from drlctl.site.releases import ReleaseFolder
 
@@ -180,9 +180,9 @@ def redact_site_config(text: str) -> str:
     """
     tables = _parse_tables(text)
     url = tables.get("site", {}).get("traces_url", "")
-    if url == hide_passwords(url):
+    if url == redact_url(url):
         return text
-    return tomli_w.dumps(merge_tables(tables, {"site": {"traces_url": hide_password(url)}}))
+    return tomli_w.dumps(merge_tables(tables, {"site": {"traces_url": redact_url(url)}}))
 
 
 def apply_settings(text: str, settings: Sequence[str]) -> str:
@@ -228,10 +228,10 @@ def list_changes(before: str, after: str) -> dict[str, str]:
     old = list_values(before)
     new = list_values(after)
     keys = sorted(key for key in old | new if old.get(key) != new.get(key))
-    return {
-        key: hide_passwords(f"{key}: {old.get(key, 'default')} -> {new.get(key, 'default')}")
-        for key in keys
-    }
+    for values in (old, new):
+        if url := values.get("site.traces_url"):
+            values["site.traces_url"] = redact_url(url)
+    return {key: f"{key}: {old.get(key, 'default')} -> {new.get(key, 'default')}" for key in keys}
 
 
 def select_keys(keys: dict[str, str], patterns: Sequence[str]) -> list[str]:
@@ -269,7 +269,7 @@ def check_no_files(before: str, after: str) -> None:
     scenario = parse_site_config(after)
     earlier = parse_site_config(before)
     url = scenario.site.traces_url
-    if url != earlier.site.traces_url and url != hide_passwords(url):
+    if url != earlier.site.traces_url and url != redact_url(url):
         raise InvalidConfig(
             "every machine gets the site's configuration, so site.traces_url takes neither a"
             " password nor a query; leave them out, and give each device the whole URL in"

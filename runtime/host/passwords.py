@@ -6,9 +6,13 @@ import re
 
 _PLACE = re.compile(r"([\w.-]+|\[[\w:]+\])(:\d+)?")
 """HOST or HOST:PORT."""
-_SCHEME = r"\b(?P<scheme>[a-z][a-z0-9]{1,15})://?"
+_SCHEME = r"\b(?P<scheme>[a-z][a-z0-9]{1,15})://?+"
 """A URL that was taken for a path has only one slash."""
-_URL_IN_TEXT = re.compile(rf"{_SCHEME}(?P<rest>\S*[^\s\"'`,;:.)])", re.IGNORECASE)
+_SPACED_LOGIN = r"[^\s/:@]*:(?!\d+(?!\w))(?:(?!://)[^\n@]){1,200}@"
+"""USER:PASSWORD@ with spaces in the password. A number after the colon is a port."""
+_URL_IN_TEXT = re.compile(
+    rf"{_SCHEME}(?P<rest>(?:{_SPACED_LOGIN})?\S*[^\s\"'`,;:.)])", re.IGNORECASE
+)
 _URL_IN_ARGUMENT = re.compile(rf"{_SCHEME}(?P<rest>.+)", re.IGNORECASE | re.DOTALL)
 _PUBLIC_SCHEMES = ("file", "hf", "ipc", "tcp")
 """In these, "@" follows a node's public key, or precedes a model's revision."""
@@ -24,6 +28,13 @@ def hide_password(source: str) -> str:
     if url is None or url["scheme"].lower() == "file":
         return source
     return _shorten(url)
+
+
+def redact_url(url: str) -> str:
+    """The value of a setting: whole, unless it may have a password or a query."""
+    if not any(sign in url for sign in "@?="):
+        return url
+    return hide_password(url) if _URL_IN_ARGUMENT.match(url) else "..."
 
 
 def hide_passwords(text: str) -> str:

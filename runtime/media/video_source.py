@@ -17,6 +17,7 @@ from typing import IO, TYPE_CHECKING, Any
 from urllib.parse import urlsplit
 from urllib.request import url2pathname
 
+from drlctl.runtime.host.passwords import hide_password
 from drlctl.runtime.media.hls import HlsDownloader
 
 if TYPE_CHECKING:
@@ -61,6 +62,9 @@ def open_source(source: str, stack: ExitStack) -> InputContainer:
 
 def describe_failure(source: str, exc: Any) -> str:
     """The reason in an error of FFmpeg or the system, without its own text, which has the URL."""
+    if hide_password(source).endswith("://..."):
+        return f"{exc.strerror}; in a password, write / as %2F, ? as %3F, # as %23 and @ as %40"
+
     is_tls = source.lower().partition("://")[0] in _TLS_SCHEMES
     # FFmpeg reports a refused certificate only as an I/O error.
     may_be_refused = is_tls and exc.errno == errno.EIO and type(exc) is not OSError

@@ -32,6 +32,7 @@ URLS = (
     "http://s3cret@host",
     "https://host/path?token=s3cret",
     "https://me:s3c/r#et@host/path",
+    "https://me:my s3cret's@host",
 )
 
 
@@ -59,7 +60,7 @@ def test_logs_have_no_password(url: str, formatter: logging.Formatter) -> None:
 def test_other_addresses_stay_whole() -> None:
     text = (
         f"tcp://{'a' * 64}@10.0.0.1:7001, hf://owner/net@v2/model.onnx, https://HOST:PORT,"
-        " http://127.0.0.1:8000/v2/models/net and C:/Users/me@work"
+        " http://127.0.0.1:8000/v2/models/net and C:/Users/me@work; rtsp://...: refused"
     )
     assert hide_passwords(text) == text
 
@@ -80,7 +81,9 @@ def test_other_addresses_stay_whole() -> None:
 @pytest.mark.slow
 def test_an_error_does_not_repeat_a_password(line: str, tmp_path: Path, run_here: RunHere) -> None:
     for url in URLS:
-        done = run_here(*line.format(url).split(), cwd=tmp_path, env={"DRLCTL_DEBUG": "1"})
+        done = run_here(
+            *(word.format(url) for word in line.split()), cwd=tmp_path, env={"DRLCTL_DEBUG": "1"}
+        )
         assert done.returncode != 0
         assert "s3c" not in done.stdout + done.stderr
 
@@ -95,7 +98,7 @@ def test_the_password_of_a_mirror_of_the_hub_is_not_printed(
     assert "s3c" not in done.stdout + done.stderr
 
 
-@pytest.mark.parametrize("url", URLS)
+@pytest.mark.parametrize("url", [*URLS, "http://me:12 s3cret@host"])
 def test_a_release_takes_no_password(url: str) -> None:
     with pytest.raises(InvalidConfig, match="OTEL_EXPORTER_OTLP_TRACES_ENDPOINT") as refused:
         check_change("", apply_settings("", [f"site.traces_url={url}"]))
@@ -117,7 +120,7 @@ def test_the_next_release_drops_the_password_of_an_older_one(
 ) -> None:
     prepare_site(tmp_path)
     with monkeypatch.context() as older_version:
-        older_version.setattr("drlctl.site.site_config.hide_passwords", str)
+        older_version.setattr("drlctl.site.site_config.redact_url", str)
         older, _ = publish(tmp_path, [digits_model], settings=[f"site.traces_url={URLS[0]}"])
     assert "s3cret" in older.site_config
 
