@@ -19,6 +19,7 @@ from drlctl.envs.observation_batch import RawState
 from drlctl.envs.render import RENDER_MODES, Renderer
 from drlctl.envs.rewards import Rewards
 from drlctl.envs.system import System, SystemStep
+from drlctl.envs.wrapper_record import WrapperRecord
 from drlctl.runtime.errors import InvalidDecision, PeerError, SystemFailure
 from drlctl.runtime.messages import Decision, Observation, Outcome
 
@@ -35,13 +36,14 @@ def make_action_space(cost_model: CostModel, view: ViewChoice) -> spaces.Space[A
     """Make the action space of one request: its decision, and the tau of a training job if any.
 
     Stable-Baselines3 saves the space with an agent. Its attribute `meaning` lets drlctl load that
-    file (agents/wrappers/agent.py), and `feature_schema` says which features the agent has seen.
+    file (agents/wrappers/agent.py). `feature_schema` and `wrappers` say what the agent has seen.
     """
     space: spaces.Space[Any] = spaces.Discrete(cost_model.num_decisions)
     if cost_model.job is not None:
         space = spaces.MultiDiscrete([cost_model.num_decisions, len(cost_model.job.taus)])
     vars(space)["meaning"] = (cost_model.decisions, cost_model.job, view)
     vars(space)["feature_schema"] = SCHEMA
+    vars(space)["wrappers"] = WrapperRecord()
     return space
 
 

@@ -1,8 +1,8 @@
 """A saved agent of Stable-Baselines3 as a policy.
 
 The file is pickle, so loading it runs its code. Only a command line or a device's own list of
-allowed policies may name it. It has no wrappers, but their traces: the agent's observation space,
-and the last observations of its training.
+allowed policies may name it. It has no wrappers, but their names (envs/wrapper_record.py). A file
+of version 0.4.0 has only their traces: its observation space, and its last observations.
 """
 
 from __future__ import annotations
@@ -20,6 +20,7 @@ from drlctl.agents.wrappers.function import FunctionPolicy
 from drlctl.agents.wrappers.replay import take_row
 from drlctl.envs.cost.model import CostModel
 from drlctl.envs.features.encoder import SCHEMA, Features
+from drlctl.envs.wrapper_record import WrapperRecord
 from drlctl.runtime.errors import InvalidInput
 
 NOT_HYPERPARAMETERS = frozenset({
@@ -27,6 +28,7 @@ NOT_HYPERPARAMETERS = frozenset({
     "observation_space", "seed", "start_time", "tensorboard_log", "verbose",
 })  # fmt: skip
 """The public entries of an agent's file in which the training seeds of one policy may differ."""
+REPRODUCED = frozenset({"FilterObservation", "FlattenObservation"})
 USE_A_FUNCTION = (
     "its file has no wrappers, so give `drlctl.as_policy` a function and the wrapped environment"
     " (examples/own_agent.py)"
@@ -69,7 +71,7 @@ def load_agent(path: str) -> Callable[[CostModel, CostModel], AgentPolicy]:
 class AgentPolicy(FunctionPolicy):
     """Takes the network's best action.
 
-    Of the wrappers, it reproduces `FlattenObservation` and `FilterObservation`.
+    Of the wrappers, it reproduces those in REPRODUCED.
     """
 
     def __init__(
@@ -89,6 +91,13 @@ class AgentPolicy(FunctionPolicy):
             **_list_hyperparameters(data),
             "observations": network.observation_space,
         }
+
+        record = getattr(network.action_space, "wrappers", WrapperRecord())
+        if missing := sorted(record.names - REPRODUCED):
+            raise InvalidInput(
+                f"the agent was trained behind {', '.join(missing)}, which may change observations"
+                f" or actions; {USE_A_FUNCTION}"
+            )
 
         trained = network.observation_space
         if not _is_part_or_flat(trained, self._view.space):

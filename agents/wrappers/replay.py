@@ -14,14 +14,8 @@ import gymnasium
 import numpy as np
 from gymnasium.wrappers import FrameStackObservation, NormalizeObservation
 
+from drlctl.envs.wrapper_record import is_transparent, unwrap
 from drlctl.runtime.errors import InvalidInput
-
-TRANSPARENT = frozenset({
-    "ActionMasker", "Autoreset", "ClipReward", "DummyVecEnv", "Monitor", "NormalizeReward",
-    "OrderEnforcing", "PassiveEnvChecker", "RecordEpisodeStatistics", "SyncVectorEnv", "TimeLimit",
-    "TransformReward", "VecCheckNan", "VecMonitor",
-})  # fmt: skip
-"""The wrappers that change neither observations nor actions."""
 
 
 class Transform(Protocol):
@@ -45,23 +39,15 @@ def copy_wrappers(env: Any) -> tuple[Any, list[Transform]]:
             transforms.insert(0, _Stacked(env))
         elif isinstance(env, gymnasium.ObservationWrapper | FrameStackObservation):
             transforms.insert(0, _Wrapped(env))
-        elif name not in TRANSPARENT and not isinstance(env, gymnasium.RewardWrapper):
+        elif not is_transparent(env):
             raise InvalidInput(
                 f"cannot reproduce what {name} does to observations and actions; expected an"
                 " environment of drlctl behind Gymnasium's observation wrappers, VecNormalize or"
                 " VecFrameStack. Give the environment without it, and do its work in your function"
             )
 
-        env = _unwrap(env)
+        env = unwrap(env)
     return env, transforms
-
-
-def _unwrap(wrapper: Any) -> Any:
-    """The environment directly inside a wrapper, or the first of a vector of environments."""
-    parts = vars(wrapper)
-    if "envs" in parts:
-        return parts["envs"][0]
-    return parts.get("venv", parts.get("env"))
 
 
 class _Source(gymnasium.Env[Any, Any]):

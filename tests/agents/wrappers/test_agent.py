@@ -7,9 +7,16 @@ from typing import Any
 
 import gymnasium
 import pytest
-from gymnasium.wrappers import FlattenObservation, NormalizeObservation
+from gymnasium.wrappers import (
+    DelayObservation,
+    FlattenObservation,
+    NormalizeObservation,
+    TransformAction,
+    TransformObservation,
+    TransformReward,
+)
 from stable_baselines3 import DQN, PPO
-from stable_baselines3.common.vec_env import VecFrameStack, VecNormalize
+from stable_baselines3.common.vec_env import SubprocVecEnv, VecFrameStack, VecNormalize
 
 import drlctl
 from drlctl.agents.own_policies import import_policies
@@ -76,6 +83,11 @@ def _make_vec(**options: Any) -> Any:
     return drlctl.make_sb3_vec(SHORT, 2, pool_size=2, **options)
 
 
+def _make_halved() -> Any:
+    """Its wrapper keeps the observation space, and stays within its bounds."""
+    return TransformObservation(_make_single(view=("cost",)), lambda seen: seen / 2, None)
+
+
 def _train(path: Path, env: Any, algorithm: Any = PPO, **options: Any) -> Any:
     sizes = (
         {"n_steps": 8, "batch_size": 8, "n_epochs": 1} if algorithm is PPO else {"buffer_size": 50}
@@ -92,7 +104,11 @@ def _train(path: Path, env: Any, algorithm: Any = PPO, **options: Any) -> Any:
 
 @pytest.mark.parametrize(
     "make_env",
-    [lambda: FlattenObservation(_make_single()), lambda: VecNormalize(_make_vec(), norm_obs=False)],
+    [
+        lambda: FlattenObservation(_make_single()),
+        lambda: VecNormalize(_make_vec(), norm_obs=False),
+        lambda: TransformReward(_make_single(), abs),
+    ],
 )
 def test_a_file_is_scored_if_its_observations_can_be_reproduced(
     tmp_path: Path, make_env: Any
@@ -118,6 +134,9 @@ def test_a_file_is_scored_if_its_observations_can_be_reproduced(
         (DQN, lambda: VecNormalize(_make_vec(view=("cost", "edge_backlog")))),
         (PPO, lambda: VecFrameStack(_make_vec(view=()), 2)),
         (PPO, lambda: NormalizeObservation(_make_single(view=()))),
+        (PPO, _make_halved),
+        (DQN, lambda: DelayObservation(_make_single(view=("deadline",)), 1)),
+        (PPO, lambda: TransformAction(_make_single(), lambda _: 0, None)),
     ],
 )
 def test_a_file_without_its_wrapper_is_refused(
@@ -126,6 +145,39 @@ def test_a_file_without_its_wrapper_is_refused(
     _train(tmp_path / "agent.zip", make_env(), algorithm)
     with pytest.raises(InvalidInput, match="as_policy"):
         drlctl.simulate(SHORT, f"{tmp_path}/agent.zip")
+
+
+def test_a_file_keeps_its_wrappers_when_it_is_saved_again(tmp_path: Path) -> None:
+    _train(path := tmp_path / "agent.zip", _make_halved())
+    PPO.load(path).save(path)
+    with pytest.raises(InvalidInput, match="behind TransformObservation,"):
+        drlctl.simulate(SHORT, str(path))
+
+    _train(path, _make_single(view=("cost",)))
+    PPO.load(path, _make_halved()).learn(8).save(path)
+    with pytest.raises(InvalidInput, match="behind TransformObservation,"):
+        drlctl.simulate(SHORT, str(path))
+
+
+@pytest.mark.long
+def test_a_file_has_the_wrappers_of_other_processes(tmp_path: Path) -> None:
+    env = SubprocVecEnv([_make_halved], start_method="spawn")
+    agent = _train(path := tmp_path / "agent.zip", env)
+    env.close()
+    agent.save(path)
+    with pytest.raises(InvalidInput, match="behind TransformObservation,"):
+        drlctl.simulate(SHORT, str(path))
+
+
+def test_an_older_file_is_judged_by_its_last_observations(tmp_path: Path) -> None:
+    plain, normalised = _make_single(view=()), NormalizeObservation(_make_single(view=()))
+    for name, env in (("plain", plain), ("normalised", normalised)):
+        del env.action_space.wrappers
+        _train(tmp_path / f"{name}.zip", env)
+
+    assert len(drlctl.simulate(SHORT, f"{tmp_path}/plain.zip")) == 20
+    with pytest.raises(InvalidInput, match="as_policy"):
+        drlctl.simulate(SHORT, f"{tmp_path}/normalised.zip")
 
 
 @pytest.mark.parametrize("algorithm", [PPO, DQN])
