@@ -220,15 +220,28 @@ ProfileOption = Annotated[
         help="Profile from `drlctl profile` [default: profiles/MODEL.json, or the built-in one].",
     ),
 ]
+
+
+def _read_samples(context: typer.Context, samples: str) -> str:
+    """Tell `--samples ""` from a command without the option."""
+    if samples or not _is_given(context, "samples"):
+        return samples
+    from drlctl.runtime.models.spec.options import NO_SAMPLES
+
+    return NO_SAMPLES
+
+
 SamplesOption = Annotated[
     str,
     typer.Option(
         "--samples",
         metavar="PATH",
+        callback=_read_samples,
         help=(
             "About 100 typical inputs, without labels, from which smaller variants of the model are"
             " built and tested: a folder of images or WAV files, a .txt file with one text per"
-            " line, or a .csv or .npz file [default: those given earlier]."
+            ' line, or a .csv or .npz file. "" deletes the stored ones [default: those given'
+            " earlier]."
         ),
     ),
 ]
@@ -348,11 +361,11 @@ NameOption = Annotated[
 
 def find_given_options(context: typer.Context) -> set[str]:
     """The parameters that are on the command line, even with their default values."""
-    return {
-        name
-        for name in context.params
-        if getattr(context.get_parameter_source(name), "name", "") == "COMMANDLINE"
-    }
+    return {name for name in context.params if _is_given(context, name)}
+
+
+def _is_given(context: typer.Context, name: str) -> bool:
+    return getattr(context.get_parameter_source(name), "name", "") == "COMMANDLINE"
 
 
 def split_names(text: str) -> tuple[str, ...]:

@@ -21,7 +21,7 @@ from drlctl.runtime.models.added.sources import (
 from drlctl.runtime.models.datasets.built_in import BUILT_IN
 from drlctl.runtime.models.registry import list_names, read_addition, read_known_spec, read_source
 from drlctl.runtime.models.spec.fingerprints import hash_data
-from drlctl.runtime.models.spec.options import ModelOptions
+from drlctl.runtime.models.spec.options import NO_SAMPLES, ModelOptions
 from drlctl.runtime.models.spec.preprocessing import NEVER_GUESSED
 from drlctl.runtime.models.spec.settings import OPTION, Settings, update_origins
 from drlctl.runtime.models.spec.zoo import ModelSpec
@@ -126,7 +126,8 @@ def needs_samples(name: str, samples: str) -> bool:
     if not samples:
         return False
     addition = read_addition(name)
-    if addition is None or not addition.samples_sha256:
+    # Earlier versions may have samples even if the present one has none.
+    if samples == NO_SAMPLES or addition is None or not addition.samples_sha256:
         return True
     return addition.samples_sha256 != hash_samples(samples)
 

@@ -62,7 +62,7 @@ from drlctl.runtime.models.remembered import (
     select_given,
     took_files,
 )
-from drlctl.runtime.models.spec.options import ModelOptions, add_variant, name_option
+from drlctl.runtime.models.spec.options import NO_SAMPLES, ModelOptions, add_variant, name_option
 from drlctl.runtime.models.spec.preprocessing import UNKNOWN, UnknownPreprocessing, list_missing
 from drlctl.runtime.models.spec.settings import Settings
 from drlctl.runtime.models.spec.zoo import ZOO, ModelSpec
@@ -174,6 +174,8 @@ def add_model(
     preprocessing is unknown, and the model remembers the answer.
     Raises like `add_spec`, `build_own` and `add_folder`.
     """
+    if options.samples == NO_SAMPLES:
+        options, reset = replace(options, samples=""), [*reset, "samples"]
     if (Path(target) / MANIFEST_NAME).exists():
         if options != ModelOptions():
             raise InvalidConfig(

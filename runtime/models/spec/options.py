@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import re
 from pathlib import Path
 
@@ -13,6 +14,9 @@ from drlctl.runtime.messages import TensorSpec
 from drlctl.runtime.models.spec.settings import Settings
 from drlctl.runtime.models.spec.variant_names import parse_variant
 from drlctl.runtime.models.spec.zoo import ZOO, ModelSpec
+
+NO_SAMPLES = os.devnull
+"""The value for `--samples ""`, which deletes a model's samples. An empty value keeps them."""
 
 
 class ModelOptions(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):

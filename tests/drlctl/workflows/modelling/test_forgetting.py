@@ -26,6 +26,7 @@ from drlctl.site.folder import occupy
 from drlctl.site.releases import ReleaseFolder
 from drlctl.workflows.modelling.forgetting import remove_model
 from drlctl.workflows.serving import occupy_temporary_site
+from tests.support.live.cli import RunHere
 from tests.support.live.own_models import add_net
 from tests.support.models.onnx_files import COLOURS, EYE, write
 
@@ -98,6 +99,24 @@ def test_no_copy_stays_and_the_site_goes_on(tmp_path: Path, *, removes: bool) ->
     releases.check_files(releases.read(1))
     release, _ = publish(tmp_path / "elsewhere", settings=["workload.deadline_s=0.2"])
     assert release.versions == releases.read(1).release.versions
+
+
+@pytest.mark.parametrize("model", [["net"], ["net.onnx"], []])
+def test_a_release_deletes_the_samples_only_when_asked(
+    tmp_path: Path, model: list[str], run_here: RunHere
+) -> None:
+    photos = add_photos()
+    releases = release_to(site := tmp_path / "elsewhere")
+    command = ("release", *model, "--site", str(site), "--no-wait")
+
+    assert run_here(*command, "--slo", "1s", "--no-canary", cwd=Path.cwd()).returncode == 0
+    assert any(photo in read_all(site) for photo in photos)
+
+    done = run_here(*command, "--samples", "", cwd=Path.cwd())
+    assert done.returncode == 0, done.stderr
+    kept = read_all(get_models_dir(), site)
+    assert not any(photo in kept for photo in photos)
+    assert releases.read(3).release.versions == {"net": load_manifest(ensure_model("net")).version}
 
 
 def test_an_earlier_version_keeps_its_results_but_no_values() -> None:
