@@ -332,8 +332,6 @@ def _to_image(frame: np.ndarray, *, bgr: bool) -> Image.Image:
 
 @lru_cache(maxsize=64)
 def _describe_crop(frame: Frame, width: int, height: int) -> tuple[str, ...]:
-    if frame.spec.fit != "crop":
-        return ()
     share = frame.compute_seen_share(width, height)
     if share < 0.995:
         return (f"the model saw only the centre, {share:.0%} of the image",)

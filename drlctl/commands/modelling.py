@@ -134,8 +134,8 @@ def add_command(
     fit: Annotated[
         str | None,
         _make_setting(
-            "How images are fitted to the input size: crop, stretch, letterbox, or pad (right and"
-            " bottom)"
+            "How images are fitted to the input size: crop, stretch, squash (stretch to --resize,"
+            " then crop), letterbox, or pad (right and bottom)"
         ),
     ] = None,
     resize: ResizeOption = None,

@@ -145,6 +145,8 @@ def find_all_images(folder: Path) -> list[Path]:
     return found
 
 
+CROPPING_FITS = ("crop", "squash")
+"""The values of `ImageSpec.fit` that keep only the centre of an image."""
 MAX_MEAN_OR_STD = 4
 """Largest mean or std, relative to the value of white.
 
@@ -155,12 +157,13 @@ A correct one is below 1, and one meant for 0..255 is mostly above 50.
 class ImageSpec(msgspec.Struct, frozen=True, kw_only=True):
     """How images are preprocessed to get the size and the values that a network expects."""
 
-    fit: Literal["crop", "stretch", "letterbox", "pad"] = "crop"
+    fit: Literal["crop", "stretch", "squash", "letterbox", "pad"] = "crop"
     """How an image gets the size of the input.
 
-    `crop` covers the input, and keeps the centre. `stretch` changes the proportions. `letterbox`
-    keeps the proportions, and pads on both sides. `pad` does the same, but pads on the right or
-    below.
+    `crop` covers the input, and keeps the centre. `stretch` changes the proportions. `squash`
+    stretches to a larger size with the input's proportions, and keeps the centre, as Caffe does.
+    `letterbox` keeps the proportions, and pads on both sides. `pad` does the same, but pads on the
+    right or below.
     """
     resize: Annotated[int, msgspec.Meta(ge=0, le=MAX_SIDE)] = 0
     """Length of the shorter side before a crop. 0, or too short: the least that covers the input.
@@ -262,10 +265,12 @@ class Frame(NamedTuple):
 
     def place(self, width: int, height: int) -> Placement:
         """The size and position in the frame that an image of this size gets."""
-        scales = self.width / width, self.height / height
         if self.spec.fit == "stretch":
             return Placement(self.width, self.height)
-        if self.spec.fit == "crop":
+        if self.spec.fit == "squash":
+            width, height = self.width, self.height
+        scales = self.width / width, self.height / height
+        if self.spec.fit in CROPPING_FITS:
             scale = max(self.spec.resize / min(width, height), *scales)
             width, height = (int(side * scale + _ROUNDING_ERROR) for side in (width, height))
             rounded = round if self.spec.rounding == "even" else math.floor

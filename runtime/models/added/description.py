@@ -9,7 +9,7 @@ import msgspec
 
 from drlctl.runtime.artifacts.manifest import Manifest
 from drlctl.runtime.artifacts.reading import BOXES, CLASS, LABELS, TENSORS
-from drlctl.runtime.media.images import ImageSpec
+from drlctl.runtime.media.images import CROPPING_FITS, ImageSpec
 from drlctl.runtime.models.spec.preprocessing import NEVER_GUESSED, describe_missing, list_missing
 from drlctl.runtime.models.spec.settings import ASSUMED, update_origins
 
@@ -17,6 +17,7 @@ SHOWN_CLASSES = 3
 _FITS = {
     "crop": "crop: only the centre is kept",
     "stretch": "stretch: the whole image",
+    "squash": "squash: stretched, and only the centre is kept",
     "letterbox": "letterbox: the whole image, in the centre",
     "pad": "pad: the whole image, at the top left",
 }
@@ -85,10 +86,14 @@ def describe_guess(manifest: Manifest) -> list[str]:
     return [
         (
             f"An earlier drlctl guessed the preprocessing of {manifest.model}:"
-            f" {format_options(guess)}. If it was trained otherwise, add it again with"
-            " --preprocess, and release it."
+            f" {format_options(guess)}"
         ),
         f"If it is right: `drlctl models confirm {manifest.model}`",
+        (
+            "If it is wrong, add the model again with --preprocess, or on a site run `drlctl"
+            f" release {manifest.model} --preprocess NAME`. Without labelled data, that may need"
+            " --force."
+        ),
     ]
 
 
@@ -142,7 +147,7 @@ def _describe_inputs(manifest: Manifest) -> Iterator[Row]:
 def _describe_images(manifest: Manifest, images: ImageSpec) -> Iterator[Row]:
     _, channels, height, width = manifest.input.shape
     yield "fit", "--fit", _FITS[images.fit]
-    if images.fit == "crop":
+    if images.fit in CROPPING_FITS:
         yield (
             "resize",
             "--resize",

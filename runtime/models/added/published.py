@@ -298,10 +298,11 @@ def _infer_geometry(processor: _Processor, kind: str) -> tuple[Settings, bool]:
         and (crop is not None or not processor.do_center_crop)
     )
     if sides := _get_sides(size):
-        if crop in {None, sides}:
+        if crop is None or crop == sides:
             return Settings(size=sides, fit="stretch"), plain
-        # It stretches, and then crops.
-        return Settings(size=crop, fit="crop", resize=min(sides), rounding="down"), False
+        is_larger_square = sides[0] == sides[1] > crop[0] == crop[1]
+        settings = Settings(size=crop, fit="squash", resize=min(sides), rounding="down")
+        return settings, plain and is_larger_square
 
     if size.shortest_edge is None:
         return Settings(), False
@@ -550,11 +551,13 @@ def _read_timm(config: _Timm) -> list[Source]:
     if given.crop_mode == "squash" and given.crop_pct == 1:
         geometry = Source(CONFIG, Settings(size=size, fit="stretch"))
     else:
-        exact = given.crop_mode == "center" and size[0] == size[1] and given.crop_pct <= 1
+        fit = "squash" if given.crop_mode == "squash" else "crop"
+        is_known = given.crop_mode in ("center", "squash")
+        exact = is_known and size[0] == size[1] and given.crop_pct <= 1
         resize = math.floor(min(size) / given.crop_pct)
         geometry = Source(
             CONFIG if exact else ASSUMED,
-            Settings(size=size, fit="crop", resize=resize, rounding="even"),
+            Settings(size=size, fit=fit, resize=resize, rounding="even"),
         )
 
     interpolation = given.interpolation if given.interpolation in _RESAMPLE.values() else None

@@ -36,7 +36,7 @@ from drlctl.runtime.artifacts.text_input import are_token_inputs
 from drlctl.runtime.errors import InvalidConfig, InvalidDataset, InvalidInput, InvalidModel
 from drlctl.runtime.host.extras import needs_extra
 from drlctl.runtime.inference.own_inputs import OwnInputs
-from drlctl.runtime.media.images import ImageSpec, find_images
+from drlctl.runtime.media.images import CROPPING_FITS, ImageSpec, find_images
 from drlctl.runtime.messages import TensorSpec
 from drlctl.runtime.models.added import hub, texts
 from drlctl.runtime.models.added.description import format_options
@@ -284,7 +284,7 @@ def _check_all_used(spec: ModelSpec, options: ModelOptions) -> None:
         "a sound as input": (("sampling_rate_hz", "standardise"), spec.sampling_rate_hz > 0),
         "a crop to a smaller input": (
             ("resize",),
-            images.fit == "crop" and images.resize >= min(spec.input.shape[2:], default=0),
+            images.fit in CROPPING_FITS and images.resize >= min(spec.input.shape[2:], default=0),
         ),
         "--fit letterbox or pad": (("padding",), images.fit in ("letterbox", "pad")),
         "colour images": (("colours",), spec.input.shape[1:2] == (3,)),

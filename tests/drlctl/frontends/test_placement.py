@@ -34,12 +34,12 @@ def draw_spot() -> np.ndarray:
 def build_locator(folder: Path, fit: str) -> Path:
     """A model whose raw output begins with the centre of the red pixels in its input of 64 x 64."""
     write_detector(folder)
-    settings = Settings(prediction_type="tensors", fit=fit)
+    settings = Settings(prediction_type="tensors", fit=fit, resize=80 if fit == "squash" else None)
     options = ModelOptions(variants=("fp32",), settings=settings)
     return build_spec(add_spec(str(folder / "net.onnx"), options), folder)
 
 
-@pytest.mark.parametrize("fit", ["letterbox", "crop", "stretch"])
+@pytest.mark.parametrize("fit", ["letterbox", "crop", "stretch", "squash"])
 def test_the_client_maps_points_back_to_the_image(fit: str, tmp_path: Path) -> None:
     config = node_config("device", build_locator(tmp_path, fit))
     with serving(config) as device, Client(device.address) as client:

@@ -41,9 +41,8 @@ def prepared(settings: Any) -> np.ndarray:
     if settings.fit == "stretch":
         image = PHOTOGRAPH.resize((width, height), resample)
     else:
-        image = PHOTOGRAPH.resize(
-            (int(settings.resize * PHOTOGRAPH.width / PHOTOGRAPH.height), settings.resize), resample
-        )
+        aspect = 1 if settings.fit == "squash" else PHOTOGRAPH.width / PHOTOGRAPH.height
+        image = PHOTOGRAPH.resize((int(settings.resize * aspect), settings.resize), resample)
         left, top = (
             round(rest / 2) if settings.rounding == "even" else rest // 2
             for rest in np.subtract(image.size, (width, height)).tolist()
@@ -76,6 +75,7 @@ def prepared(settings: Any) -> np.ndarray:
         ("ViT", {"size": 32, "do_rescale": False, "do_normalize": False, "resample": 1}),
         ("ViT", {"size": [32, 48], "image_mean": 0.25, "rescale_factor": 0.5}),
         ("DeiT", {"size": 224}),
+        ("DeiT", {}),
         ("CLIP", {"size": 65, "crop_size": 32}),
         ("ConvNext", {"size": 224, "crop_pct": 0.9}),
         ("MobileViT", {"size": 288}),
@@ -95,7 +95,12 @@ def test_images_are_those_of_transformers(kind: str, keys: dict[str, Any], tmp_p
 
 @pytest.mark.parametrize(
     "keys",
-    [{}, {"crop_pct": 0.95, "interpolation": "bilinear"}, {"crop_mode": "squash", "crop_pct": 1.0}],
+    [
+        {},
+        {"crop_pct": 0.95, "interpolation": "bilinear"},
+        {"crop_mode": "squash", "crop_pct": 1.0},
+        {"crop_mode": "squash", "crop_pct": 0.9},
+    ],
 )
 def test_images_and_names_are_those_of_timm(keys: dict[str, Any], tmp_path: Path) -> None:
     timm = pytest.importorskip("timm", reason="needs the extra `timm`")
@@ -143,7 +148,7 @@ def test_the_type_of_the_model_names_the_processor(tmp_path: Path) -> None:
     ("file", "content", "setting"),
     [
         (PREPROCESSOR, {"image_processor_type": "DetrImageProcessor"}, "fit"),
-        (PREPROCESSOR, {"image_processor_type": "DeiTImageProcessor"}, "fit"),
+        (PREPROCESSOR, {"image_processor_type": "DeiTImageProcessor", "size": [256, 320]}, "fit"),
         (PREPROCESSOR, {"image_processor_type": "MobileViTImageProcessor"}, "fit"),
         (PREPROCESSOR, {"image_processor_type": "ViTImageProcessor", "do_resize": False}, "fit"),
         (
