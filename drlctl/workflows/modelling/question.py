@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import sys
+from functools import partial
 
 import typer
 
@@ -26,7 +27,8 @@ def ask_preprocessing(lack: UnknownPreprocessing) -> str:
     if not (sys.stdin and sys.stdin.isatty() and sys.stderr.isatty()):
         return ""
 
-    if "sampling_rate_hz" in lack.missing:
+    is_sound = "sampling_rate_hz" in lack.missing
+    if is_sound:
         choices = {"16kHz": "or any other sampling rate"}
     else:
         choices = {name: preset.meaning for name, preset in PRESETS.items()}
@@ -36,13 +38,19 @@ def ask_preprocessing(lack: UnknownPreprocessing) -> str:
         f" {name_missing(lack.missing)}.",
         *(f"  {name:10} {meaning}" for name, meaning in choices.items()),
     )
+    check = partial(_check_answer, is_sound=is_sound)
     with pause_progress():
-        return str(typer.prompt("--preprocess", value_proc=_check_answer, err=True))
+        return str(typer.prompt("--preprocess", value_proc=check, err=True))
 
 
-def _check_answer(answer: str) -> str:
+def _check_answer(answer: str, *, is_sound: bool) -> str:
     try:
-        read_preset(Settings(preprocess=answer.strip() or "?"))
+        preset = read_preset(Settings(preprocess=answer.strip() or "?"))
     except InvalidConfig as exc:
         raise typer.BadParameter(str(exc)) from exc
+
+    is_rate = preset.settings.sampling_rate_hz is not None
+    if preset.origin != UNKNOWN and is_rate != is_sound:
+        expected = "a sampling rate like 16kHz" if is_sound else "one of the names above"
+        raise typer.BadParameter(f"expected {expected}, got {answer!r}")
     return answer.strip()

@@ -164,8 +164,8 @@ class Terminal(io.StringIO):
 def test_a_terminal_is_asked_once(
     answer: str, colours: str | None, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Neither Enter nor a typo is an answer."""
-    monkeypatch.setattr(sys, "stdin", Terminal(f"\ncafe\n{answer}\n"))
+    """Enter, a typo and the rate of a sound are no answers."""
+    monkeypatch.setattr(sys, "stdin", Terminal(f"\ncafe\n16kHz\n{answer}\n"))
     monkeypatch.setattr(sys, "stderr", screen := Terminal())
     for _ in range(2):
         add_model("net.onnx", ModelOptions(), ignore_progress, ask=ask_preprocessing)
@@ -244,7 +244,10 @@ def test_the_printed_command_confirms_a_guess(
         drlctl.add_model("net.onnx", samples="")
 
     Path("net.onnx").unlink()
-    (command,) = re.findall("`drlctl (.*)`", "\n".join(describe_site_guesses(Path("site"))))
+    command, correction = re.findall(
+        "`drlctl (.*)`", "\n".join(describe_site_guesses(Path("site")))
+    )
+    assert correction == "release net --preprocess NAME"
     assert "confirmed for net: --rgb" in run_here(*shlex.split(command), cwd=tmp_path).stdout
     assert (describe_site_guesses(Path("site")), guessed.numbers()) == ([], [1])
     assert read_manifest().version == before.version
