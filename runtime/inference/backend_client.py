@@ -28,6 +28,7 @@ from drlctl.runtime.inference.sessions import (
     raise_if_cancelled,
     wait_unless_cancelled,
 )
+from drlctl.runtime.storage.text import read_text
 
 JSON_LENGTH = "Inference-Header-Content-Length"
 
@@ -134,9 +135,8 @@ class BackendConnection:
         The token and the certificates are read each time, because they get renewed.
         """
         if self._config.token_file:
-            self._headers["Authorization"] = "Bearer " + "".join(
-                Path(self._config.token_file).read_text("latin-1").split()
-            )
+            token = read_text(Path(self._config.token_file), BackendError)
+            self._headers["Authorization"] = "Bearer " + "".join(token.split())
         if self._url.scheme == "http":
             return http.client.HTTPConnection(self._url.netloc, timeout=limit_s)
         context = ssl.create_default_context(cafile=self._config.ca_file or None)

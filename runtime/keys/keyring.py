@@ -35,6 +35,7 @@ from drlctl.runtime.storage.files import (
     write_atomically,
     write_if_changed,
 )
+from drlctl.runtime.storage.text import decode
 
 log = logging.getLogger(__name__)
 
@@ -212,8 +213,9 @@ def read_token(folder: Path, name: str = "http.token") -> str:
     A missing one is replaced. If the new one cannot be saved, only this process knows it.
     """
     path = folder / name
-    with suppress(OSError, ValueError):
-        if len(token := path.read_text(encoding="ascii").strip(" \t\r\n\0")) >= MIN_TOKEN_CHARS:
+    with suppress(OSError, InvalidConfig):
+        token = decode(path.read_bytes(), path, InvalidConfig).strip(" \t\r\n\0")
+        if token.isascii() and len(token) >= MIN_TOKEN_CHARS:
             return token
 
     is_first_use = name == METRICS_TOKEN and not os.path.exists(path)

@@ -20,6 +20,11 @@ NUMBER_COLUMNS = ("index", "id", "class_id", "label_id", "number")
 _JSON = re.compile(r"""\s*(\[\s*["']|\{\s*["'\d])""")
 _NUMBERED = re.compile(r"(\d{1,9})(?:\s*[,;:=]\s*|[.)]?\s+(?:- )?)(.+)")
 _NUMBER_LAST = re.compile(r".+[,;:=\t]\s*\d+")
+_HEADING = re.compile(
+    r"((class|label|category)[ _])?names?|class(es)?|labels?|categor(y|ies)", re.IGNORECASE
+)
+_STRUCTURE = re.compile(r"(# |```|names:).*|.*\w(:| \{)")
+"""A line of a title, of Markdown, of YAML, or of TensorFlow's label map."""
 _AS_JSON = 'or give the names as JSON, like ["cat", "dog"]'
 
 
@@ -86,9 +91,13 @@ def _has_header(lines: list[str]) -> bool:
 
 
 def _read_columns(path: Path) -> list[str]:
-    table = read_table(path, [*NAME_COLUMNS, *NUMBER_COLUMNS], InvalidConfig)
+    expected = [*NAME_COLUMNS, *NUMBER_COLUMNS]
+    table = read_table(path, expected, InvalidConfig, name_columns=NAME_COLUMNS)
     name, number = table.find(NAME_COLUMNS), table.find(NUMBER_COLUMNS)
-    if not name or (not number and table.columns != [name]):
+    # A column of whole numbers with another name may be the index.
+    others = [column for column in table.columns if column != name]
+    has_numbers = any(all(row.text(each).isdecimal() for row in table.rows) for each in others)
+    if not name or (not number and has_numbers):
         raise InvalidConfig(
             f"{path}: expected the column name, alone or with the column index; got"
             f" {', '.join(table.columns):.200}"
@@ -160,11 +169,16 @@ def _order(pairs: list[tuple[int, str]], path: Path) -> list[str]:
 def _read_lines(lines: list[str], path: Path) -> list[str]:
     """The lines, unless one may be no class. All later names would belong to other outputs."""
     for number, line in enumerate(lines, start=1):
-        if not line or line.startswith(("# ", "```")):
+        if not line or _STRUCTURE.fullmatch(line):
             raise InvalidConfig(
                 f"{path}, line {number}: expected the name of a class, got {line[:40]!r}; remove"
                 " the line and any title, or write a name like `unused` if it stands for an output"
             )
+
+    if _HEADING.fullmatch(lines[0]):
+        raise InvalidConfig(
+            f"{path}, line 1: {lines[0]!r} may be a header or a class; remove the line, {_AS_JSON}"
+        )
 
     is_one_row = len(lines) == 1 and len(re.findall(r"[,;\t]", lines[0])) > 1
     if is_one_row or all(map(_NUMBER_LAST.fullmatch, lines)):

@@ -128,7 +128,7 @@ def _is_visible(path: Path) -> bool:
         return True
 
     if not path.exists():
-        report_skipped(f"{path}, which is a link to nothing")
+        report_skipped(f"{path.absolute()}, which is a link to nothing")
         return False
     target = path.resolve()
     above = path.absolute().parents

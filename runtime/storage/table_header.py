@@ -50,6 +50,14 @@ def find_layout(lines: Sequence[str], expected: Collection[str]) -> Layout:
     return layout._replace(separator=max(reversed(SEPARATORS), key=header.count))
 
 
+def may_be_data(header: list[str], expected: Collection[str]) -> bool:
+    """Whether a header could be the first row: it has no expected name, and is half numbers."""
+    names = set(map(simplify_name, expected))
+    if names.intersection(map(simplify_name, header)) or _counts_from_zero(header):
+        return False
+    return 2 * len(_list_values(header)) >= sum(map(bool, header))
+
+
 def _rate_separator(
     lines: Sequence[str], separator: str, names: set[str]
 ) -> tuple[tuple[int, bool], Layout]:
@@ -100,6 +108,14 @@ def _begins_with_value(cells: list[str]) -> bool:
 
 def _has_numbers_as_names(cells: list[str]) -> bool:
     """Whether a row is the header that pandas gives to an array, like `,0` or `0,1,2,label`."""
-    numbers = [cell for cell in cells if _VALUE.fullmatch(cell)]
     has_index = not cells[0]
-    return numbers == list(map(str, range(len(numbers)))) and (has_index or len(numbers) > 2)
+    return _counts_from_zero(cells) and (has_index or len(_list_values(cells)) > 2)
+
+
+def _counts_from_zero(cells: list[str]) -> bool:
+    numbers = _list_values(cells)
+    return numbers == list(map(str, range(len(numbers))))
+
+
+def _list_values(cells: list[str]) -> list[str]:
+    return [cell for cell in cells if _VALUE.fullmatch(cell)]

@@ -16,7 +16,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 from drlctl.runtime.errors import DrlctlError, describe_unknown_name
-from drlctl.runtime.storage.table_header import Layout, find_layout, simplify_name
+from drlctl.runtime.storage.table_header import Layout, find_layout, may_be_data, simplify_name
 from drlctl.runtime.storage.text import get_format_suffix, read_text, report_skipped
 
 SUFFIXES = frozenset({".csv", ".tsv"})
@@ -179,7 +179,12 @@ def is_table_file(path: str | Path) -> bool:
 
 
 def read_table(
-    path: Path, expected: Collection[str], error: type[DrlctlError], *, pads_rows: bool = False
+    path: Path,
+    expected: Collection[str],
+    error: type[DrlctlError],
+    *,
+    pads_rows: bool = False,
+    name_columns: Collection[str] = (),
 ) -> Table:
     """Read a CSV file, which may be gzipped, and report a title or a row of totals as skipped.
 
@@ -188,6 +193,7 @@ def read_table(
         expected: Names that its columns may have. They tell the header from a title.
         error: What is raised for this file, now and when its cells are read.
         pads_rows: Whether a row may lack its last cells.
+        name_columns: The simplified names of columns in which `Total` is a name like any other.
 
     Raises:
         DrlctlError: The file cannot be read, is too large, has no rows, or has a row with another
@@ -207,10 +213,15 @@ def read_table(
         header = [str(number + 1) for number in range(width)]
     if not rows:
         raise error(f"{path} has no rows")
+    if layout.has_header and may_be_data(header, expected):
+        raise error(
+            f"{path}, line {layout.start + 1}: {layout.separator.join(header)[:60]!r} may be a"
+            " header or the first row; give the table a header whose names are not numbers"
+        )
 
     if title := next((line for line in lines[: layout.start] if line.strip(' \t\n,;"')), ""):
         report_skipped(f"the lines above line {layout.start + 1} of {path}: {title.strip()!r:.60}")
-    if _ends_with_totals(rows):
+    if simplify_name(header[0]) not in name_columns and _ends_with_totals(rows):
         report_skipped(f"the totals in line {rows.pop()[0]} of {path}")
 
     for line, cells in rows:

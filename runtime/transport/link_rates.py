@@ -22,7 +22,7 @@ from drlctl.runtime.config.parsing import Config, FilePath
 from drlctl.runtime.errors import InvalidConfig
 from drlctl.runtime.messages.common import Positive
 from drlctl.runtime.storage.tables import Row, is_table_file, read_table
-from drlctl.runtime.storage.text import read_text
+from drlctl.runtime.storage.text import read_text, report_skipped
 
 GRID_S = 0.1
 """Time step of a trace."""
@@ -204,7 +204,12 @@ class _Label(msgspec.Struct, frozen=True):
 
     def matches(self, tech: str, direction: str) -> bool:
         """Whether the trace has these properties. An empty one matches all."""
-        return tech in ("", self.tech) and direction in ("", self.direction)
+        pairs = ((tech, self.tech), (direction, self.direction))
+        return all(not wanted or _fold(wanted) == _fold(own or "") for wanted, own in pairs)
+
+    def lacks(self, tech: str, direction: str) -> bool:
+        """Whether the trace does not state one of the properties that are asked for."""
+        return bool((tech and not self.tech) or (direction and not self.direction))
 
 
 class _Trace(msgspec.Struct, frozen=True):
@@ -271,7 +276,7 @@ def _read_table_traces(path: Path, tech: str, direction: str) -> Iterator[_Trace
         by_label.setdefault(label, []).append(row)
 
     for label, rows in by_label.items():
-        if not label.matches(_fold(tech), _fold(direction)):
+        if not _is_chosen(label, tech, direction, path):
             continue
         times_s = [row.parse_seconds(row.text(time), time) for row in rows]
         mbps = [row.number(rate) for row in rows]
@@ -281,27 +286,34 @@ def _read_table_traces(path: Path, tech: str, direction: str) -> Iterator[_Trace
             raise InvalidConfig(f"the rate trace from {rows[0].place} on: {exc}") from exc
 
 
+def _is_chosen(label: _Label, tech: str, direction: str, path: Path) -> bool:
+    """Whether a trace has these properties. If it does not say, the user is told."""
+    if label.lacks(tech, direction):
+        report_skipped(f"the rates in {path} that lack the `tech` or `direction` to choose by")
+    return label.matches(tech, direction)
+
+
 def _fold(label: str) -> str:
     """A label without the differences that typing makes, so that its rows stay one trace."""
-    return unicodedata.normalize("NFKC", label).casefold().rstrip(".")
+    return unicodedata.normalize("NFKC", label).casefold().strip().rstrip(".")
 
 
 def _read_json_traces(path: Path, tech: str, direction: str) -> Iterator[_Trace]:
     """The matching traces of a file with one in each line."""
     for number, text in enumerate(read_text(path, InvalidConfig).split("\n"), start=1):
-        place = f"rate trace {path}, line {number}"
-        if text.strip() and (trace := _read_trace(text, tech, direction, place)):
+        if text.strip() and (trace := _read_trace(text, tech, direction, path, number)):
             yield trace
 
 
-def _read_trace(text: str, tech: str, direction: str, place: str) -> _Trace | None:
+def _read_trace(text: str, tech: str, direction: str, path: Path, line: int) -> _Trace | None:
     """The trace of one line; None if it does not match. Raises InvalidConfig."""
     try:
-        if not msgspec.json.decode(text, type=_Label).matches(tech, direction):
+        if not _is_chosen(msgspec.json.decode(text, type=_Label), tech, direction, path):
             return None
         return msgspec.json.decode(text, type=_Trace)
     except msgspec.MsgspecError as exc:
         raise InvalidConfig(
-            f"{place}: {exc}; expected a JSON object with `t` (s) and `mbps`, lists of numbers"
-            " without null and NaN: leave out the times of a gap, then the rate before it holds"
+            f"rate trace {path}, line {line}: {exc}; expected a JSON object with `t` (s) and"
+            " `mbps`, lists of numbers without null and NaN: leave out the times of a gap, then the"
+            " rate before it holds"
         ) from exc

@@ -46,6 +46,7 @@ from drlctl.runtime.models.datasets.dataset import PARTS
 from drlctl.runtime.models.datasets.sounds import find_sounds, fit_samples, read_samples
 from drlctl.runtime.models.spec.fingerprints import hash_data
 from drlctl.runtime.storage.class_names import find_class, number_classes
+from drlctl.runtime.storage.files import list_visible
 from drlctl.runtime.storage.text import report_skipped
 from drlctl.runtime.transport.codecs.payload import pack
 from drlctl.runtime.transport.codecs.raw import count_raw_bytes
@@ -75,7 +76,7 @@ At least MIN_STORED files are kept.
 """
 MIN_STORED = 20
 MAX_NAMED = 10
-"""The number of a part's damaged files that are named."""
+"""The number of damaged or unused files that are named."""
 _THUMBNAIL = Frame(8, 8, ImageSpec(fit="stretch"))
 """A small frame, with which a JPEG file is checked at an eighth of its resolution."""
 NO_LABEL = -1
@@ -159,6 +160,7 @@ def _sample_files(
 ) -> tuple[tuple[str, ...], dict[str, Examples]]:
     """The classes, and a random sample of a folder's images or sounds for each part."""
     classes, parts = _list_labelled_files(spec, path)
+    _report_unused(path, parts)
 
     if most:
         limits = most
@@ -176,6 +178,18 @@ def _sample_files(
         readable = _skip_damaged(files if is_train else files[:MAX_HELD], spec)
         examples[part] = _read(readable, spec, as_files=not (is_train and spec.is_trained_here))
     return spec.classes or classes, examples
+
+
+def _report_unused(path: Path, parts: dict[str, Images]) -> None:
+    """Tell the user about the folder's visible files that are in no part."""
+    used = {file for files in parts.values() for file, _ in files}
+    unused = [file for file in list_visible(path, "**/*") if file not in used and file.is_file()]
+    if unused:
+        names = ", ".join(str(file.relative_to(path)) for file in unused[:MAX_NAMED])
+        report_skipped(
+            f"{len(unused)} file(s) in {path} that have another format, or are in no folder of a"
+            f" class: {names}{', ...' if len(unused) > MAX_NAMED else ''}"
+        )
 
 
 def _skip_damaged(labelled_files: Images, spec: ModelSpec) -> Images:

@@ -17,6 +17,8 @@ from drlctl.runtime.storage.tables import Row, Table, read_table
 
 LABEL_COLUMNS = ("label", "labels", "class", "target")
 MAX_LABEL = 2**31
+_TRUTHS = {"false": 0, "true": 1}
+"""pandas writes these words for its one-hot columns."""
 _NUMBER = re.compile(r"[-+]?[.,]?\d[\d.,]*([eE][-+]?\d+)?")
 
 
@@ -98,15 +100,17 @@ def read_labels(table: Table, column: str) -> tuple[np.ndarray, tuple[str, ...]]
 
 
 def _has_numbers(table: Table, column: str) -> bool:
-    return any(_NUMBER.fullmatch(row.text(column)) for row in table.rows)
+    cells = (row.text(column) for row in table.rows)
+    return any(_NUMBER.fullmatch(cell) or cell.casefold() in _TRUTHS for cell in cells)
 
 
 def _read_cell(row: Row, column: str, dtype: str) -> str | float:
     if dtype == TEXT:
         return row.text(column)
+    if (word := row.text(column).casefold()) in _TRUTHS:
+        return _TRUTHS[word]
     if dtype == "bool":
-        word = row.text(column).casefold()
-        return word == "true" if word in ("true", "false") else _read_whole(row, column, 0, 1)
+        return _read_whole(row, column, 0, 1)
     if dtype.startswith("float"):
         value = row.number(column, least=-math.inf)
         if abs(value) > float(np.finfo(dtype).max):

@@ -332,7 +332,7 @@ def test_the_certificate_is_verified_and_a_renewed_token_is_sent(
             assert reason in engine.fallback
             assert "Bearer old" not in engine.fallback
 
-        token.write_text("new\n")
+        token.write_text("new\r\n", encoding="utf-16")  # as PowerShell saves it
         engine.check()
         assert is_remote(engine)
 

@@ -13,6 +13,7 @@ from drlctl.envs.arrivals import replay_arrival_times
 from drlctl.envs.scenario import load_scenario
 from drlctl.runtime.artifacts.tensor_types import TensorType
 from drlctl.runtime.errors import DrlctlError
+from drlctl.runtime.keys.keyring import read_token
 from drlctl.runtime.messages import TIERS
 from drlctl.runtime.models.added.texts import read_texts
 from drlctl.runtime.models.datasets.arrays import read_arrays, split_by_example
@@ -52,6 +53,7 @@ def read_scenario(path: Path) -> object:
     return scenario.name, scenario.workload.rate_per_s
 
 
+TOKEN = "a-password-from-an-editor"
 NAMES = ("person", "café", "dog")
 KINDS: dict[str, tuple[Callable[[Path], object], str, object]] = {
     "measurements.csv": (
@@ -82,6 +84,7 @@ KINDS: dict[str, tuple[Callable[[Path], object], str, object]] = {
     "numbered.txt": (read_class_names, "0 person\n1 café\n2 dog\n", NAMES),
     "classes.json": (read_class_names, '["person",\n"café", "dog"]\n', NAMES),
     "texts.txt": (read_texts, "très bon\nquery\tpassage\n", [["très bon"], ["query", "passage"]]),
+    "http.token": (lambda path: read_token(path.parent), f"{TOKEN}\n", TOKEN),
     "scenario.toml": (
         read_scenario,
         'name = "café"\nextends = "calm"\nworkload.rate_per_s = 2.5\n',
@@ -170,7 +173,7 @@ def test_a_title_is_refused_where_it_could_be_data(tmp_path: Path, kind: str) ->
 
 
 @pytest.mark.parametrize("encoding", ["cp1252", "utf-16-le", "utf-32"])
-@pytest.mark.parametrize("kind", KINDS)
+@pytest.mark.parametrize("kind", sorted(set(KINDS) - {"http.token"}))
 def test_another_encoding_is_refused_with_the_fix(tmp_path: Path, kind: str, encoding: str) -> None:
     with pytest.raises(DrlctlError, match=rf"{kind}, line \d+: .*save it as UTF-8"):
         read(tmp_path, kind, f"{KINDS[kind][1]}é\n".encode(encoding))
@@ -202,6 +205,8 @@ def test_another_encoding_is_refused_with_the_fix(tmp_path: Path, kind: str, enc
         ),
         ("classes.csv", "Name\nperson\ncafé\ndog\n"),
         ("classes.csv", "person\ncafé\ndog\n"),
+        ("classes.csv", "name,remarks\nperson,\ncafé,new\ndog,\n"),
+        ("trace.jsonl", '{"t": [0, 0.5, 1], "mbps": [1.5, 2, 4], "direction": " Up"}'),
         ("samples.csv", ",0,1,label\n0,5.5,-3,rosé\n1,6.25,2,iris\n"),
     ],
 )
@@ -218,7 +223,7 @@ def test_other_forms_give_the_same(tmp_path: Path, kind: str, content: str) -> N
         ("0 to 9\n10 to 19\n", ("0 to 9", "10 to 19")),
         ("20 km/h\n30 zone\n", ("20 km/h", "30 zone")),
         ("0\n1\n#\n[\n", ("0", "1", "#", "[")),
-        ("name\ntench, Tinca tinca\n", ("name", "tench, Tinca tinca")),
+        ("tench, Tinca tinca\nname\n", ("tench, Tinca tinca", "name")),
     ],
 )
 def test_numbers_in_a_class_list(tmp_path: Path, content: str, names: tuple[str, ...]) -> None:
@@ -250,6 +255,14 @@ HEAD = "tier,block,seconds,bytes\n,0,,100\n"
         ("trace.csv", "t,mbps,direction\n1,1,up\n0,1,up\n", "must not decrease"),
         ("samples.csv", "a,b,label\n1,,x\n1,2,y\n", "line 2, column 'b'"),
         ("samples.csv", "a,b,label\n1,2,0.5\n", "whole number"),
+        ("samples.csv", "iris,1.5,2\nrose,3,4\n", "line 1.*header or the first row"),
+        ("samples.csv", "n/a,1.5,2\n2,3,4\n", "line 1.*header or the first row"),
+        ("arrivals.csv", "#DIV/0!,7\n1,3\n5,4\n", "line 1.*header or the first row"),
+        ("classes.csv", "output,name\n1,dog\n0,person\n", "with the column index"),
+        ("classes.txt", "Classes\nperson\ndog\n", "line 1.*header or a class"),
+        ("classes.txt", "Our products:\nmilk\ntea\n", "line 1.*title"),
+        ("classes.txt", "nc: 2\nnames: [person, dog]\n", "line 2"),
+        ("classes.txt", "item {\n  id: 1\n  name: 'dog'\n}\n", "line 1"),
         ("classes.txt", "1 person\n2 dog\n", "from 1"),
         ("classes.txt", "0 person\n1 cat\n1 dog\n", "several names"),
         ("classes.txt", "0 person\n1 cat\ndog\n", "line 3"),
@@ -272,6 +285,24 @@ def test_what_is_skipped_is_reported(tmp_path: Path, caplog: pytest.LogCaptureFi
     assert "'Our shop'" in title
     assert "totals in line 5" in totals
     assert "camera" in column
+
+
+def test_a_trace_without_the_chosen_direction_is_reported(
+    tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
+    _, plain, expected = KINDS["trace.jsonl"]
+    assert read(tmp_path, "trace.jsonl", plain + plain.replace("direction", "way")) == expected
+    assert "lack the `tech` or `direction`" in caplog.text
+
+
+@pytest.mark.parametrize("content", ["name\ndate\ntotal\n", "name,id\ndate,0\ntotal,1\n"])
+def test_the_last_class_may_be_called_total(tmp_path: Path, content: str) -> None:
+    assert read(tmp_path, "classes.csv", content) == ("date", "total")
+
+
+def test_one_hot_columns_of_pandas_are_numbers(tmp_path: Path) -> None:
+    found = read(tmp_path, "samples.csv", "age,is_red,label\n3,True,a\n4,FALSE,b\n")
+    assert found == ([[3, 1], [4, 0]], ["a", "b"])
 
 
 def test_too_large_files_are_refused(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -83,13 +83,15 @@ def test_folders_find_their_classes_with_accents_and_subfolders(tmp_path: Path) 
         assert map_job_labels(folders, outputs, "").tolist() == [1, 1, 0]
 
 
-def test_damaged_samples_are_skipped_by_name(
+def test_damaged_samples_and_other_formats_are_skipped_by_name(
     tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     for index in range(30):
         Image.effect_noise((64, 64), 50).save(tmp_path / f"{index}.jpg")
     (tmp_path / "3.jpg").write_bytes(b"")
     (tmp_path / "7.jpg").write_bytes((tmp_path / "7.jpg").read_bytes()[:900])
+    (tmp_path / "phone.HEIC").touch()
+    (tmp_path / ".DS_Store").touch()
     spec = ModelSpec(
         name="net",
         factory="",
@@ -103,3 +105,5 @@ def test_damaged_samples_are_skipped_by_name(
     assert sum(len(part.labels) for part in parts.values()) == 28
     assert "/3.jpg" in caplog.text
     assert "/7.jpg" in caplog.text
+    assert "1 file(s)" in caplog.text
+    assert "phone.HEIC" in caplog.text
