@@ -60,8 +60,7 @@ def command(
     runs on live nodes through calm, a load spike, a shrinking link and an outage, as do the best
     baseline and four ways to serve without drlctl. The default scenario is an illustration with 8x8
     digits. For your own network and images, run `drlctl demo net.onnx --preprocess NAME --samples
-    IMAGES`. The exit
-    code is 1 if a live episode failed.
+    IMAGES`. The exit code is 1 if a live episode failed.
     """
     from drlctl.envs.scenario import load_scenario
     from drlctl.experiments.output.report import Report, Section, Text

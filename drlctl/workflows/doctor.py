@@ -129,12 +129,12 @@ def _check_inference() -> list[Check]:
 
     from drlctl.runtime.inference.accelerators import (
         find_start_error,
-        is_installed,
+        has_provider,
         try_accelerators,
     )
 
     errors = try_accelerators()
-    if is_installed("tensorrt"):
+    if has_provider("tensorrt"):
         errors["tensorrt"] = find_start_error("tensorrt")
     return [
         Check(name="inference", verdict="ok", detail=f"ONNX Runtime {ort.__version__}"),

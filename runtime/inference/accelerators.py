@@ -44,7 +44,7 @@ class MissingProvider(SystemFailure):
     """An execution provider that no graph can use in this process."""
 
 
-def is_installed(provider: str) -> bool:
+def has_provider(provider: str) -> bool:
     """Whether this installation of ONNX Runtime contains a provider, such as `cuda:1`."""
     return PROVIDERS[split_name(provider)[0]].full_name in ort.get_available_providers()
 
@@ -54,7 +54,7 @@ def list_accelerators() -> list[tuple[str, str]]:
     return [
         (name, device)
         for name, kind in PROVIDERS.items()
-        if is_installed(name)
+        if has_provider(name)
         for device in kind.devices
     ]
 
@@ -110,7 +110,7 @@ def create_session(
     """
     name, _ = split_name(provider)
     kind = PROVIDERS[name]
-    if not is_installed(provider):
+    if not has_provider(provider):
         raise MissingProvider(
             f"this installation of ONNX Runtime does not have it; install {kind.package}, uninstall"
             " other onnxruntime packages, and restart the node"

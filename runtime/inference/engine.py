@@ -53,7 +53,7 @@ from drlctl.runtime.errors import (
     describe_unknown_name,
 )
 from drlctl.runtime.host.limits import return_free_memory
-from drlctl.runtime.inference.accelerators import NO_MEMORY, is_installed, list_accelerators
+from drlctl.runtime.inference.accelerators import NO_MEMORY, has_provider, list_accelerators
 from drlctl.runtime.inference.backend import BackendSession
 from drlctl.runtime.inference.batching import stack, unstack
 from drlctl.runtime.inference.deviation import TOLERANCE, measure_deviation
@@ -247,7 +247,7 @@ class Engine:
 
     def list_missing(self) -> set[str]:
         """The installed providers that have not started. `check` does not try them again."""
-        return set(filter(is_installed, self._missing.copy()))
+        return set(filter(has_provider, self._missing.copy()))
 
     def list_retried(self) -> set[str]:
         """The providers that have failed, and that `check` tries again."""

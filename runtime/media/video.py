@@ -271,9 +271,13 @@ def _read_packets(
         return True, packets
     if (container.size or 0) > 0 or _states_its_end(container, track):
         return False, packets
+    return _judge_by_speed(packets, track)
 
-    # HTTP without a length: a recording arrives much faster than it plays, and a live stream
-    # cannot.
+
+def _judge_by_speed(
+    packets: Iterator[av.Packet[Any]], track: av.VideoStream
+) -> tuple[bool, Iterator[av.Packet[Any]]]:
+    """As `_read_packets`. A recording arrives much faster than it plays, and a camera cannot."""
     until_s = time.monotonic() + TRIAL_S
     tried = []
     video_s, num_bytes = 0.0, 0

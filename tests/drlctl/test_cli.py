@@ -361,7 +361,8 @@ def test_sigterm_ends_with_143(tmp_path: Path) -> None:
     """SIGTERM ends a command with exit code 143 and a message."""
     pipe = tmp_path / "pipe.toml"
     os.mkfifo(pipe)
-    command = [sys.executable, "-m", "drlctl", "profile", str(pipe)]
+    # The signal may come between the opening of the file and its `with` block.
+    command = [sys.executable, "-Wignore::ResourceWarning", "-m", "drlctl", "profile", str(pipe)]
     with subprocess.Popen(
         command, stdout=subprocess.PIPE, stderr=subprocess.PIPE, env=ENVIRONMENT
     ) as process:

@@ -13,13 +13,18 @@ from drlctl.runtime.core.permissions import Permissions
 from drlctl.runtime.errors import InvalidConfig, NotAllowed
 from drlctl.runtime.keys.keyring import Keyring, make_keys
 from drlctl.runtime.messages import DataSpec, FitJob, FitQuery, TauSpec
+from drlctl.runtime.node.process import NodeLoop
 from drlctl.runtime.training.common.invitations import read_invitation
 from drlctl.runtime.training.role_assignment import AssignedRole
 from drlctl.runtime.training.session import FitSession
 from drlctl.site.machine import NodeOptions
+from drlctl.site.site_config import read_limits
 from drlctl.workflows.jobs.site_job import hand_tau_to_policy
+from tests.support.live.node_thread import one_model_config
+from tests.support.live.processes import until
 from tests.support.site.machines import make_machine
 from tests.support.training.cluster import flat_cluster, job, optimum
+from tests.support.training.facts import make_prepare
 from tests.support.training.invitations import JOB, deliver, invitation, participant
 
 
@@ -69,13 +74,17 @@ def test_an_edge_prolongs_a_job_by_at_most_ten_minutes(
     )
 
 
-def test_a_trainer_cannot_copy_private_data(tmp_path: Path) -> None:
+@pytest.mark.live
+def test_a_trainer_cannot_copy_private_data(tmp_path: Path, digits_model: Path) -> None:
     copying = FitJob(architecture="centralised", data=DataSpec(private=False))
-    make_node_config(tmp_path, make_machine("device")).training.resolve(copying)
-    with pytest.raises(NotAllowed, match="private"):
-        make_node_config(
-            tmp_path, make_machine("device"), "fit.data.private = true"
-        ).training.resolve(copying)
+    access = make_node_config(tmp_path, make_machine("device")).training
+    access.resolve(copying)
+
+    limits = read_limits("fit.data.private = true")
+    with NodeLoop(replace(one_model_config(digits_model), training=access, limits=limits)) as node:
+        node._perform(make_prepare(job=copying, role="client", node="a", client=0, slowdown=1.0))
+        until(lambda: node._trainer.done)
+    assert "fit.data.private" in node._trainer.done[0].error
 
 
 @pytest.mark.parametrize(("architecture", "cut"), [("centralised", 0), ("split", 1)])

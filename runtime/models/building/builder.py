@@ -128,10 +128,7 @@ def write_model(
     networks if cuts or variants fail. Raises InvalidConfig for a blind model.
     """
     manifest = _describe(spec, original, classes, splits)
-    # A network that was trained here has learned on its preprocessing.
-    if spec.is_untouched and spec.takes_files and spec.dataset and not spec.fitted_classes:
-        size = (spec.input.shape[-2], spec.input.shape[-1]) if spec.images else (0, 0)
-        check_not_blind(manifest, original.answer, list(splits.values()), size)
+    _check_sight(spec, original, manifest, splits)
 
     progress("cutting, and comparing with the original model", 0.0)
     variants = _prepare_variants(spec, original, manifest, splits[SPLITS[0]], directory)
@@ -335,6 +332,15 @@ def _check_classes(
             f"{spec.dataset} has the label {highest}, but the network has {num_outputs} outputs, 0"
             f" to {num_outputs - 1}"
         )
+
+
+def _check_sight(
+    spec: ModelSpec, original: Original, manifest: Manifest, splits: dict[str, Examples]
+) -> None:
+    """Refuse a user's network that is blind. One that was trained here fits its preprocessing."""
+    if spec.is_untouched and spec.takes_files and spec.dataset and not spec.fitted_classes:
+        size = (spec.input.shape[-2], spec.input.shape[-1]) if spec.images else (0, 0)
+        check_not_blind(manifest, original.answer, list(splits.values()), size)
 
 
 def _prepare_variants(

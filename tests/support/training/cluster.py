@@ -321,7 +321,7 @@ class Node(Ports):
 
     def _save(self, task: Save) -> TrainingResult:
         if self.folder is not None and self.server is not None:
-            self.server.save(task, self.folder)
+            self.server.save(task, self.folder, {})
         return TrainingResult()
 
 

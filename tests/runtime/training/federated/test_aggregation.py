@@ -32,7 +32,7 @@ def combine(server: Aggregation, folder: Path | None = None, sampled: float = 1.
 
 def save(server: Aggregation, folder: Path, weights: np.ndarray) -> None:
     """Save the state after a round."""
-    server.save(Save(weights=weights, records=(), attempt=1, tau=TauState(tau=1)), folder)
+    server.save(Save(weights=weights, records=(), attempt=1, tau=TauState(tau=1)), folder, {})
 
 
 def test_the_noise_is_not_what_the_seed_gives() -> None:
