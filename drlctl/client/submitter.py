@@ -62,7 +62,7 @@ class RequestOptions(TypedDict, total=False):
     By default the client follows the device's releases.
     """
     deadline_s: Positive | None
-    """A hard deadline, from the call until the device has the response.
+    """A hard deadline, from the call until the response.
 
     By default the site's latency SLO and timeout apply.
     """
@@ -237,6 +237,7 @@ def prepare_request(
             label=options.get("label", ""),
             is_second_choice=is_second_choice,
             omitted=omitted,
+            confirms=True,
         )
     except ValueError as exc:
         raise InvalidInput(f"invalid option of a request: {exc}") from exc

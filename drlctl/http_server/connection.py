@@ -16,7 +16,7 @@ import ssl
 import time
 from collections import Counter, deque
 from collections.abc import AsyncGenerator, Awaitable, Callable, Mapping
-from contextlib import aclosing
+from contextlib import aclosing, suppress
 from http.client import responses
 from itertools import chain
 from typing import Any
@@ -27,7 +27,7 @@ import msgspec
 
 from drlctl.http_server.stranger_budget import StrangerBudget
 from drlctl.http_server.tls import TlsSession
-from drlctl.runtime.transport.tcp import measure_unread_s
+from drlctl.runtime.transport.tcp import is_sending, measure_unread_s
 
 log = logging.getLogger(__name__)
 
@@ -57,6 +57,10 @@ OVERHEAD_S = 1e-4
 """A stranger's charge for each slice and each response, for the work around the parser."""
 LINGER_S = 10.0
 """The time in which a refused stranger may finish its upload, and so get to read the refusal."""
+READ_BYTES = 1 << 18
+"""The most bytes that are read at once."""
+HANDSHAKE_PAUSE_S = 0.1
+"""A client that is silent for longer after a step of the TLS handshake had no request waiting."""
 
 
 class HttpRequest(msgspec.Struct, kw_only=True):
@@ -74,8 +78,12 @@ class HttpRequest(msgspec.Struct, kw_only=True):
     unread: bytearray = bytearray()
     """The part of the body that has arrived, and that `HttpConnection.read` has not returned yet.
     """
+    began_at_s: float
+    """When its first byte reached this host, by `perf_counter`."""
     received_at_s: float = 0.0
-    """When the end of the body reached this host, by `perf_counter`; 0 until it has been read."""
+    """When the end of the body reached this host; 0 until it has been read."""
+    on_delivery: Callable[[], None] | None = None
+    """Called once the client has received the response, or has gone."""
 
 
 class HttpResponse(msgspec.Struct, frozen=True):
@@ -90,8 +98,11 @@ class HttpResponse(msgspec.Struct, frozen=True):
 Handler = Callable[[HttpRequest], HttpResponse | Awaitable[HttpResponse]]
 
 
-class HttpConnection(asyncio.Protocol):
-    """Serves `app` to one client. `connections` has all open connections of the server."""
+class HttpConnection(asyncio.BufferedProtocol):
+    """Serves `app` to one client.
+
+    `connections` has all open connections of the server. They share `buffer` for reading.
+    """
 
     def __init__(
         self,
@@ -99,6 +110,7 @@ class HttpConnection(asyncio.Protocol):
         tls: ssl.SSLContext | None,
         connections: set[HttpConnection],
         budget: StrangerBudget,
+        buffer: memoryview,
     ) -> None:
         self.is_trusted = False
         self.is_streaming = False
@@ -108,6 +120,13 @@ class HttpConnection(asyncio.Protocol):
         self._tls = TlsSession(tls) if tls is not None else None
         self._connections = connections
         self._budget = budget
+        self._buffer = buffer
+        self._arrived_at_s = 0.0
+        """When the bytes that were read last have reached this host."""
+        self._handshake_at_s = 0.0
+        """When the TLS handshake began for which the first request has waited; 0 for none."""
+        self._began_at_s = 0.0
+        """The start of the request that is being parsed."""
         self._charged_s = 0.0
         self._deferred = bytearray()
         """Received bytes that wait for the budget. The connection reads no more meanwhile."""
@@ -174,6 +193,8 @@ class HttpConnection(asyncio.Protocol):
         self._connections.discard(self)
         self._budget.withdraw(self._host, self._take_turn)
         self._deferred.clear()
+        if self._requests:
+            _report_delivery(self._requests[0])
         self._requests.clear()
         del self._parser
         if self._linger is not None:
@@ -182,8 +203,17 @@ class HttpConnection(asyncio.Protocol):
             self.task.cancel()
             self.task = None
 
-    def data_received(self, data: bytes) -> None:
+    def get_buffer(self, sizehint: int) -> memoryview:
+        """Date the bytes that are about to be read. The client has waited while they lay unread.
+
+        After the read it would be too late, because that lets more of a large upload arrive.
+        """
+        self._arrived_at_s = time.perf_counter() - measure_unread_s(self._fd)
+        return self._buffer
+
+    def buffer_updated(self, nbytes: int) -> None:
         """Process the bytes: at once for a trusted client, and else as the budget allows."""
+        data = bytes(self._buffer[:nbytes])
         if self.is_trusted:
             self._process(data)
             return
@@ -235,7 +265,7 @@ class HttpConnection(asyncio.Protocol):
 
     def _process(self, data: bytes) -> None:
         """Parse the bytes, and start or wake the task."""
-        if self._tls is not None and not (data := self._tls.receive(data, self._transport)):
+        if self._tls is not None and not (data := self._decrypt(self._tls, data)):
             return
         self._header_bytes += len(data)
         try:
@@ -258,6 +288,16 @@ class HttpConnection(asyncio.Protocol):
             self.task = asyncio.get_running_loop().create_task(self._serve())
         else:
             self._progress.set()
+
+    def _decrypt(self, tls: TlsSession, data: bytes) -> bytes:
+        """The plain bytes. Until the first request, it also follows the handshake."""
+        plain = tls.receive(data, self._transport)
+        if not self._began_at_s:
+            has_paused = self._arrived_at_s > self._used_at_s + HANDSHAKE_PAUSE_S
+            if has_paused or not self._handshake_at_s:
+                self._handshake_at_s = self._arrived_at_s
+            self._used_at_s = time.perf_counter()
+        return plain
 
     def _parse(self, data: bytes) -> None:
         """The parser stops before the body of a request that offers HTTP/2, as Java's do.
@@ -298,6 +338,11 @@ class HttpConnection(asyncio.Protocol):
 
     # ----------------------------------------------- called by the parser, which an exception stops
 
+    def on_message_begin(self) -> None:
+        """Note the time from which the request's deadline counts."""
+        self._began_at_s = self._handshake_at_s or self._arrived_at_s
+        self._handshake_at_s = 0.0
+
     def on_header(self, name: bytes, value: bytes) -> None:
         """Collect a header."""
         if len(self._headers) >= MAX_HEADERS:
@@ -330,6 +375,7 @@ class HttpConnection(asyncio.Protocol):
             keeps_alive=self._parser.should_keep_alive()
             and self._parser.get_http_version() == "1.1",
             expects_continue=headers.get("expect", "").lower() == "100-continue",
+            began_at_s=self._began_at_s,
         )
         self._requests.append(request)
 
@@ -339,12 +385,11 @@ class HttpConnection(asyncio.Protocol):
         self._requests[-1].unread += part
 
     def on_message_complete(self) -> None:
-        """Note the time from which the request's deadline counts, and expect the next request."""
+        """Note the end of the body, and expect the next request."""
         if self._parser.should_upgrade():  # `_parse` begins it again
             return
         self._used_at_s = time.perf_counter()
-        # The client has also waited while the request lay in the kernel, because the loop was busy.
-        self._requests[-1].received_at_s = self._used_at_s - measure_unread_s(self._fd)
+        self._requests[-1].received_at_s = self._arrived_at_s
         self._header_bytes = 0
         self._url.clear()
         self._headers = []
@@ -367,6 +412,17 @@ class HttpConnection(asyncio.Protocol):
     def measure_lag_s(self, request: HttpRequest) -> float:
         """The time for which a complete request has waited, other than for an earlier response."""
         return time.perf_counter() - max(request.received_at_s, self._answered_at_s)
+
+    def write_early(self, request: HttpRequest, response: HttpResponse) -> None:
+        """Write the response to a complete request now. The application must then return it too."""
+        self._write_response(request, response, keeps_alive=request.keeps_alive)
+
+    def _write_response(
+        self, request: HttpRequest, response: HttpResponse, *, keeps_alive: bool
+    ) -> None:
+        self._is_answered = True
+        self._answered_at_s = time.perf_counter()
+        self._write(_encode(response, keeps_alive=keeps_alive, with_body=request.method != "HEAD"))
 
     def _resume_reading(self) -> None:
         if len(self._requests) <= 1 and not self._transport.is_closing():
@@ -391,7 +447,6 @@ class HttpConnection(asyncio.Protocol):
                 )
                 self._requests.popleft()
                 self._is_answered = False
-                self._answered_at_s = time.perf_counter()
         except Exception:
             log.exception("an HTTP request caused an error")
             self.close(HttpResponse(b"Internal Server Error\n", 500))
@@ -409,8 +464,8 @@ class HttpConnection(asyncio.Protocol):
         if not self.is_trusted:
             self._charge(OVERHEAD_S)
 
-        self._is_answered = True
-        self._write(_encode(response, keeps_alive=keeps_alive, with_body=request.method != "HEAD"))
+        if not self._is_answered:
+            self._write_response(request, response, keeps_alive=keeps_alive)
         if not isinstance(response.body, bytes):
             await self._stream(request, response.body)
         # A client that does not read may keep only the unsent bytes in memory.
@@ -418,6 +473,10 @@ class HttpConnection(asyncio.Protocol):
         del response
         while self._unsent_bytes:
             await self._wait()
+        if request.on_delivery is not None:
+            await self._wait_for_kernel()
+            _report_delivery(request)
+
         # Discard the body of a refused request. Closing before its end would reset the connection,
         # and the client would lose the response.
         if drops_body:
@@ -427,6 +486,17 @@ class HttpConnection(asyncio.Protocol):
             await self.read(request)
         if not keeps_alive:
             self.close()
+
+    async def _wait_for_kernel(self) -> None:
+        """Wait until the kernel has sent the response, or the client's next request shows that.
+
+        On a slow link, its buffer holds seconds of data.
+        """
+        began_at_s = time.perf_counter()
+        while len(self._requests) == 1 and is_sending(self._fd):
+            pause_s = 0.001 + 0.02 * (time.perf_counter() - began_at_s)
+            with suppress(TimeoutError):
+                await asyncio.wait_for(self._wait(), pause_s)
 
     def _begin_lingering(self) -> None:
         """Stop sending, and drop all that arrives, until the client closes or LINGER_S is over."""
@@ -470,6 +540,13 @@ class HttpConnection(asyncio.Protocol):
         """Close the connection at once, and drop its unsent data."""
         self._connections.discard(self)
         self._transport.abort()
+
+
+def _report_delivery(request: HttpRequest) -> None:
+    on_delivery = request.on_delivery
+    request.on_delivery = None
+    if on_delivery is not None:
+        on_delivery()
 
 
 def _encode(response: HttpResponse, *, keeps_alive: bool, with_body: bool) -> bytes:

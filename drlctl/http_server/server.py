@@ -13,12 +13,19 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from functools import partial
 
-from drlctl.http_server.connection import MAX_CONNECTIONS, Handler, HttpConnection, HttpResponse
+from drlctl.http_server.connection import (
+    MAX_CONNECTIONS,
+    READ_BYTES,
+    Handler,
+    HttpConnection,
+    HttpResponse,
+)
 from drlctl.http_server.stranger_budget import StrangerBudget
 from drlctl.http_server.tls import LoadCertificate, make_tls_context
 from drlctl.runtime.errors import InvalidConfig
 from drlctl.runtime.host.event_loop import make_event_loop
 from drlctl.runtime.host.limits import allow_open_files
+from drlctl.runtime.transport.tcp import stamp_arrivals
 
 CLOSING_S = 1.0
 """Time that requests in progress have left when the server closes."""
@@ -51,12 +58,14 @@ class HttpServer:
                 " HOST:PORT"
             ) from exc
 
+        stamp_arrivals(listener)
         shown = f"[{host}]" if is_ipv6 else host
         self.address = f"http{'s' if certificate else ''}://{shown}:{listener.getsockname()[1]}"
         self._connections: set[HttpConnection] = set()
         self._loop = make_event_loop()
         self._start_thread()
-        connect = partial(HttpConnection, app, tls, self._connections, StrangerBudget())
+        buffer = memoryview(bytearray(READ_BYTES))
+        connect = partial(HttpConnection, app, tls, self._connections, StrangerBudget(), buffer)
         opening = self._loop.create_server(connect, sock=listener, backlog=MAX_CONNECTIONS)
         self._listener = asyncio.run_coroutine_threadsafe(opening, self._loop).result()
 

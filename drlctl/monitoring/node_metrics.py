@@ -48,7 +48,7 @@ EVENTS: dict[str, str] = {
         "The device switched to another edge, because its edge was lost, stopped or moved."
     ),
     "waited_for_cpu": (
-        "An HTTP request waited for the device's event loop for over 10 ms, and over a tenth of"
+        "A request waited for the device's event loop for over 10 ms, and over a tenth of"
         " its deadline."
     ),
     "refused_wait": "A request was shed, because queueing would have made it late.",

@@ -47,7 +47,7 @@ class Received(msgspec.Struct, frozen=True, kw_only=True):
     member: str = ""
     """From downstream: the name of the connection's authenticated key; empty without keys."""
     lag_s: float | None = None
-    """From the HTTP frontend: the time for which the request has waited for the event loop."""
+    """The time for which a request has waited for the event loop; None if that is unknown."""
 
 
 class Revoked(msgspec.Struct, frozen=True, kw_only=True):

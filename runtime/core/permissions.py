@@ -16,6 +16,7 @@ from drlctl.runtime.keys.keyring import Holder, Keyring, Role
 from drlctl.runtime.messages import (
     Ack,
     Cancel,
+    Confirmation,
     Decided,
     DevicesQuery,
     Enrolment,
@@ -62,7 +63,7 @@ _EPISODES = (StartEpisode, ResumeEpisode)
 _PARTS = (TensorPart, PartTaken)
 _JOBS = (FitStart, FitInvite, FitStop, FitQuery, SetTau, WeightsQuery, Weights)
 ALLOWED: dict[Role, tuple[type[Message], ...]] = {
-    "client": (Submit, Cancel, Decided, *_EPISODES, StatusQuery, ManifestQuery),
+    "client": (Submit, Cancel, Confirmation, Decided, *_EPISODES, StatusQuery, ManifestQuery),
     "trainer": (*_JOBS, *_PARTS, StatusQuery, ManifestQuery),
     "peer": (
         Work,

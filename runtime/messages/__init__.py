@@ -113,6 +113,7 @@ from drlctl.runtime.messages.requests import (
     Ack,
     Breakdown,
     Cancel,
+    Confirmation,
     Decided,
     Decision,
     Failure,
@@ -202,6 +203,7 @@ Message = (
     | Refused
     | Work
     | Cancel
+    | Confirmation
     | Ack
     | Result
     | Failure

@@ -183,6 +183,12 @@ class Submit(Tagged, kw_only=True):
     """Use no lossy technique, whatever the owner allows. It implies `fresh`."""
     omitted: OmittedOutputs = ()
     """The outputs that the client does not need. An older node sends them all the same."""
+    confirms: bool = False
+    """Whether the client sends a Confirmation if the outcome asks for one."""
+    clock: int = 0
+    """The identity of the client's clock (runtime/host/clock.py); 0 if it is unknown."""
+    sent_at_s: Finite = 0.0
+    """The end of `waited_s` on that clock. A device with the same clock adds the time since."""
 
     def __post_init__(self) -> None:
         # The fast comparison runs for every message. The slower call only names the wrong field.
@@ -215,6 +221,14 @@ class Cancel(Tagged, kw_only=True, omit_defaults=True):
     request_id: RequestId
     client: int = 0
     """The client number of the Work; 0 for a Submit."""
+
+
+class Confirmation(Tagged, kw_only=True):
+    """Client to device: a response has arrived whose outcome has `awaits_confirmation`."""
+
+    request_id: RequestId
+    latency_s: NotNegative
+    """The latency that the client has seen."""
 
 
 class Decided(Tagged, kw_only=True):
@@ -382,7 +396,7 @@ class Breakdown(msgspec.Struct, frozen=True, kw_only=True):
     client_s: float = 0.0
     """From the intended arrival until the client sends the request.
 
-    The live environment adds the way to the device and back.
+    The way to the device and back is added where it is known.
     """
     preprocess_s: float = 0.0
     """Checking the input before the decision."""
@@ -485,3 +499,19 @@ class Outcome(Tagged, kw_only=True):
     Examples are "int8, exit 0", "int8, cascade" and "cache-similar". In a cascade, `decision` is
     the step that has answered.
     """
+    awaits_confirmation: bool = False
+    """Whether the device waits for the client's own latency before it counts the request."""
+
+    def extend_to(self, latency_s: float) -> Outcome:
+        """The outcome as its client sees it after this time, which may make a response late."""
+        added_s = latency_s - self.latency_s
+        if added_s <= 0:
+            return self
+
+        has_become_late = self.status == "ok" and latency_s > self.deadline_s
+        return replace(
+            self,
+            status="late" if has_become_late else self.status,
+            latency_s=latency_s,
+            breakdown=replace(self.breakdown, client_s=self.breakdown.client_s + added_s),
+        )

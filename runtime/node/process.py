@@ -33,7 +33,7 @@ from collections.abc import Callable
 from contextlib import AbstractContextManager, ExitStack, closing, suppress
 from functools import partial
 from pathlib import Path
-from typing import Any, Protocol
+from typing import Any, NamedTuple, Protocol, TypeVar
 
 import msgspec
 from msgspec.structs import replace
@@ -56,7 +56,7 @@ from drlctl.runtime.host.safe_text import make_printable_block
 from drlctl.runtime.host.signals import Terminated, stop_on_signals
 from drlctl.runtime.keys.keyring import Keyring, get_keys_dir
 from drlctl.runtime.media.images import Frame
-from drlctl.runtime.messages import Cancel, Outcome, StatusReport, Submit
+from drlctl.runtime.messages import Cancel, Confirmation, Outcome, StatusReport, Submit
 from drlctl.runtime.messages.health import Condition
 from drlctl.runtime.node.build import build_machine, configure_machine
 from drlctl.runtime.node.config import NodeConfig, load_node_config
@@ -73,6 +73,8 @@ from drlctl.runtime.training.worker import TrainingWorker
 from drlctl.runtime.transport.codecs.payload import NO_PAYLOAD, Payload
 from drlctl.runtime.transport.discovery import Announcer, Browser
 from drlctl.runtime.transport.sockets import Context, Descriptor, Endpoint, Waker
+
+T = TypeVar("T")
 
 MAX_ROUNDS = 16
 """Most messages that one step reads from each socket before HTTP gets its turn."""
@@ -136,6 +138,13 @@ class Frontend(Protocol):
         """Stop serving."""
 
 
+class _AwaitedReply(NamedTuple):
+    """A call of `NodeLoop.submit` in progress."""
+
+    take: Callable[[Outcome, Payload], Any]
+    result: asyncio.Future[Any]
+
+
 class NodeLoop:
     """Performs the instructions of a state machine, and passes events to it.
 
@@ -185,7 +194,7 @@ class NodeLoop:
         Peers on a socket may choose their own ids, but cannot guess this one.
         """
         self._request_ids = itertools.count()
-        self._replies: dict[int, asyncio.Future[tuple[Outcome, Payload]]] = {}
+        self._replies: dict[int, _AwaitedReply] = {}
         """The frontend's requests in progress, by id."""
         self._trials: dict[int, asyncio.Future[events.Inspected]] = {}
         """The calls of `try_image` in progress.
@@ -437,14 +446,20 @@ class NodeLoop:
 
     def _fail_pending_calls(self) -> None:
         """Raise PeerLost in the calls of `submit` and `try_image` that still wait."""
-        awaited: list[asyncio.Future[Any]] = [*self._replies.values(), *self._trials.values()]
-        for reply in awaited:
+        results = [reply.result for reply in self._replies.values()]
+        for reply in [*results, *self._trials.values()]:
             if not reply.done():
                 reply.set_exception(PeerLost("the device has stopped"))
 
     async def submit(
-        self, submit: Submit, payload: Payload, began_at_s: float, lag_s: float
-    ) -> tuple[Outcome, Payload]:
+        self,
+        submit: Submit,
+        payload: Payload,
+        take: Callable[[Outcome, Payload], T],
+        *,
+        began_at_s: float,
+        lag_s: float,
+    ) -> T:
         """Hand a request to the state machine, from a task of the node's event loop.
 
         Cancelling the task cancels the request.
@@ -452,8 +467,13 @@ class NodeLoop:
         Args:
             submit: The request. It gets a new id.
             payload: Its input.
+            take: Gets the outcome and the outputs at once, and must be quick. The task resumes
+                only after all other ready tasks, which on a saturated loop doubles the latency.
             began_at_s: The time from which its deadline counts.
             lag_s: How long it has waited for the event loop since then.
+
+        Returns:
+            The result of `take`, whose errors it raises too.
 
         Raises:
             PeerLost: The node has ended first.
@@ -461,7 +481,8 @@ class NodeLoop:
         if self._ended.done():
             raise PeerLost("the device has stopped")
         request_id = next(self._request_ids)
-        reply = self._replies[request_id] = self._loop.create_future()
+        reply: asyncio.Future[T] = self._loop.create_future()
+        self._replies[request_id] = _AwaitedReply(take, reply)
         try:
             waited_s = time.perf_counter() - began_at_s
             self._take_from_frontend(
@@ -472,6 +493,10 @@ class NodeLoop:
             del self._replies[request_id]
             if reply.cancelled():
                 self._take_from_frontend(Cancel(request_id=request_id), NO_PAYLOAD)
+
+    def confirm(self, confirmation: Confirmation) -> None:
+        """Tell the state machine that a client of the frontend has received its response."""
+        self._take_from_frontend(confirmation, NO_PAYLOAD)
 
     def make_room(self) -> bool:
         """End a request of the frontend that has waited too long. Returns whether there was one."""
@@ -513,7 +538,7 @@ class NodeLoop:
             self._waker.wake()
 
     def _take_from_frontend(
-        self, message: Submit | Cancel, payload: Payload, lag_s: float | None = None
+        self, message: Submit | Cancel | Confirmation, payload: Payload, lag_s: float | None = None
     ) -> None:
         event = events.Received(
             source="down",
@@ -797,9 +822,7 @@ class NodeLoop:
     def _send(self, send: events.Send) -> None:
         """Deliver a message to the frontend or a socket. A refusal becomes an Undelivered event."""
         if send.peer == self._frontend_peer and isinstance(send.message, Outcome):
-            reply = self._replies.get(send.message.request_id)
-            if reply is not None and not reply.done():
-                reply.set_result((send.message, send.payload))
+            self._reply_to_frontend(send.message, send.payload)
             is_sent = True
         else:
             is_sent = self._sockets.send(send)
@@ -810,6 +833,15 @@ class NodeLoop:
             self._handle(
                 events.Undelivered(target=send.target, request_id=send.request_id, at_s=at_s)
             )
+
+    def _reply_to_frontend(self, outcome: Outcome, outputs: Payload) -> None:
+        reply = self._replies.get(outcome.request_id)
+        if reply is None or reply.result.done():
+            return
+        try:
+            reply.result.set_result(reply.take(outcome, outputs))
+        except Exception as exc:  # noqa: BLE001  # `submit` raises it
+            reply.result.set_exception(exc)
 
 
 def run_node(

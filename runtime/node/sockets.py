@@ -28,7 +28,17 @@ from drlctl.runtime.core.events import (
 )
 from drlctl.runtime.core.permissions import Permissions
 from drlctl.runtime.errors import InvalidConfig, MalformedMessage, OtherVersion
-from drlctl.runtime.messages import DeviceReport, NodeReport, OfferQuery, Ping, Refused, Work
+from drlctl.runtime.host.clock import UNKNOWN_CLOCK, identify_clock
+from drlctl.runtime.keys.keyring import Holder
+from drlctl.runtime.messages import (
+    DeviceReport,
+    NodeReport,
+    OfferQuery,
+    Ping,
+    Refused,
+    Submit,
+    Work,
+)
 from drlctl.runtime.transport.codecs.raw import Frame
 from drlctl.runtime.transport.compatibility import NOTICE
 from drlctl.runtime.transport.frames import seal, to_frames, unseal
@@ -228,13 +238,11 @@ class NodeSockets:
         sender = self.router.sender if source == "down" else None
         refusal = self._permissions.find_refusal(source, message, sender)
         if not refusal:
-            if (
-                isinstance(message, Work)
-                and message.member
-                and sender
-                and "edge" not in sender.roles
-            ):
-                message = replace(message, member="")  # a device must not claim the shares of many
+            lag_s = None
+            if isinstance(message, Work):
+                message = _drop_false_member(message, sender)
+            elif isinstance(message, Submit):
+                message, lag_s = _add_socket_time(message, at_s)
             return Received(
                 source=source,
                 message=message,
@@ -243,9 +251,28 @@ class NodeSockets:
                 at_s=at_s,
                 peer=peer,
                 member=sender.name if sender else "",
+                lag_s=lag_s,
             )
 
         request_id = getattr(message, "request_id", None)
         if source == "down" and request_id is not None:
             self.router.send(peer, to_frames(Refused(request_id=request_id, message=refusal)))
         return Rejected(at_s=at_s)
+
+
+def _drop_false_member(work: Work, sender: Holder | None) -> Work:
+    """Only an edge may name a member. A device must not claim the shares of many."""
+    if work.member and sender and "edge" not in sender.roles:
+        return replace(work, member="")
+    return work
+
+
+def _add_socket_time(submit: Submit, at_s: float) -> tuple[Submit, float | None]:
+    """The request with its wait until now, and the part of that wait since its client sent it.
+
+    That part is None unless the client has this process's clock.
+    """
+    if submit.clock == UNKNOWN_CLOCK or submit.clock != identify_clock():
+        return submit, None
+    lag_s = max(0.0, at_s - submit.sent_at_s)
+    return replace(submit, waited_s=submit.waited_s + lag_s), lag_s

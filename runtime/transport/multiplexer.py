@@ -24,8 +24,9 @@ import numpy as np
 from msgspec.structs import replace
 
 from drlctl.runtime.errors import DrlctlError, MalformedMessage, NotAllowed, OtherVersion, PeerLost
+from drlctl.runtime.host.clock import identify_clock
 from drlctl.runtime.keys.identity import split_address
-from drlctl.runtime.messages import Cancel, Outcome, Refused, Submit
+from drlctl.runtime.messages import Cancel, Confirmation, Outcome, Refused, Submit
 from drlctl.runtime.transport.codecs.payload import Payload
 from drlctl.runtime.transport.frames import from_frames, seal, to_frames
 from drlctl.runtime.transport.session import (
@@ -224,16 +225,26 @@ class Multiplexer:
                     NotAllowed(f"{self._dealer.address}: {message.message}")
                 )
             else:
-                request.reply.set_result((message, tensors))
+                self._deliver(request, message, tensors)
+
+    def _deliver(self, request: _OpenRequest, outcome: Outcome, tensors: list[np.ndarray]) -> None:
+        """Complete a request with the latency that this process has seen."""
+        latency_s = max(0.0, time.perf_counter() - request.began_at_s)
+        if outcome.awaits_confirmation:
+            confirmation = Confirmation(request_id=outcome.request_id, latency_s=latency_s)
+            self._dealer.send(to_frames(confirmation))
+        request.reply.set_result((outcome.extend_to(latency_s), tensors))
 
     def _send_all(self, now_s: float) -> None:
         while self._unsent and self.is_connected:
             request = self._unsent[0]
-            frames = seal(
-                replace(request.submit, waited_s=max(0.0, now_s - request.began_at_s)),
-                request.payload,
+            submit = replace(
+                request.submit,
+                waited_s=max(0.0, now_s - request.began_at_s),
+                clock=identify_clock(),
+                sent_at_s=now_s,
             )
-            if not self._dealer.send(frames):
+            if not self._dealer.send(seal(submit, request.payload)):
                 return
             request.num_sends += 1
             request.sent_at_s = now_s

@@ -55,10 +55,16 @@ _TCP_INFO, _TCP_INFO_FORMAT = 11, struct.Struct("=28xI36xI48xQQIII52xQQ8xI")
 
 Older systems have a shorter one.
 """
+_UNSENT_FORMAT = struct.Struct("=24xI116xI")
+"""The same for `tcpi_unacked`, in packets, and `tcpi_notsent_bytes`."""
+DELAYED_PACKETS = 2
+"""The most packets whose acknowledgement a receiver may delay. Source: RFC 1122."""
 _LAST_DATA_FORMAT = struct.Struct("=52xI")
 """The same for `tcpi_last_data_recv`, in milliseconds."""
-_CLOCK_MONOTONIC_COARSE = 6
-"""The clock of Linux whose resolution that field has."""
+_SO_TIMESTAMPNS, _TIMESTAMP_FORMAT = 35, struct.Struct("ll")
+"""Linux's option for the wall-clock time of a packet's arrival, and its `struct timespec`."""
+MAX_SPREAD_S = 0.5
+"""The longest time between the first and the last unread packet that is believed."""
 
 
 class Traffic(NamedTuple):
@@ -207,12 +213,47 @@ def traffic(fd: int) -> Traffic:
     return Traffic(*_read_info(fd, _TCP_INFO_FORMAT))
 
 
+def stamp_arrivals(listener: socket.socket) -> None:
+    """Let the kernel date the packets of a listener's connections, for `measure_unread_s`."""
+    if sys.platform == "linux":
+        listener.setsockopt(socket.SOL_SOCKET, _SO_TIMESTAMPNS, 1)
+
+
 def measure_unread_s(fd: int) -> float:
-    """The least time since the kernel received a connection's latest data; 0 if it is unknown."""
-    (age_ms,) = _read_info(fd, _LAST_DATA_FORMAT)
-    if not age_ms:
-        return 0.0
-    return max(0.0, age_ms / 1000 - time.clock_getres(_CLOCK_MONOTONIC_COARSE))
+    """The time since a connection's oldest unread data have arrived; 0 if it is unknown.
+
+    Their timestamp is precise, but wrong if the wall clock has been set since. The age of the
+    newest data is only as precise as the kernel's tick, but safe, so it limits the error.
+    """
+    (newest_ms,) = _read_info(fd, _LAST_DATA_FORMAT)
+    oldest_s = _peek_age_s(fd)
+    if oldest_s is not None and 0 <= oldest_s <= newest_ms / 1000 + MAX_SPREAD_S:
+        return oldest_s
+    return newest_ms / 1000
+
+
+def _peek_age_s(fd: int) -> float | None:
+    if fd < 0 or sys.platform != "linux":
+        return None
+
+    connection = socket.SocketType(socket.AF_INET, socket.SOCK_STREAM, 0, fd)
+    try:
+        _, stamps, _, _ = connection.recvmsg(1, 64, socket.MSG_PEEK | socket.MSG_DONTWAIT)
+    except OSError:  # there are no data
+        return None
+    finally:
+        connection.detach()
+
+    if not stamps:
+        return None
+    seconds, nanoseconds = _TIMESTAMP_FORMAT.unpack(stamps[0][2])
+    return float(time.time() - seconds - nanoseconds / 1e9)
+
+
+def is_sending(fd: int) -> bool:
+    """Whether data that the kernel has accepted are known to be still on their way."""
+    num_unacknowledged, unsent_bytes = _read_info(fd, _UNSENT_FORMAT)
+    return unsent_bytes > 0 or num_unacknowledged > DELAYED_PACKETS
 
 
 def _read_info(fd: int, layout: struct.Struct) -> tuple[int, ...]:

@@ -156,6 +156,16 @@ def test_a_large_benchmark_starts_and_names_options_that_exist(
     }
 
 
+@pytest.mark.live
+@pytest.mark.skipif(sys.platform != "linux", reason="it pins processes to a core")
+def test_attainment(run: Run, monkeypatch: pytest.MonkeyPatch) -> None:
+    from benchmarks.serving.attainment import Traffic
+
+    monkeypatch.setattr("os.sched_setaffinity", lambda *_: None)
+    printed = run("attainment --seconds 0.5", TRAFFIC=[Traffic("few", 4, 4, 2)], SETTLE_S=0.5)
+    assert "| `Client` | few |" in printed
+
+
 def test_baselines(run: Run) -> None:
     assert "best fixed in hindsight" in run("baselines tiny.toml --seeds 1 --episodes 2")
 

@@ -94,7 +94,7 @@ def test_strangers_get_a_quarter_of_the_connections_if_trusted_clients_need_the_
     monkeypatch.setattr(http_connection, "MAX_CONNECTIONS", 8)
     connections: set[http_connection.HttpConnection] = set()
     for is_trusted in [True] * 8 + [False] * 8:
-        connection = http_connection.HttpConnection(Mock(), None, connections, Mock())
+        connection = http_connection.HttpConnection(Mock(), None, connections, Mock(), Mock())
         connection.connection_made(make_transport())
         connection.is_trusted = is_trusted
     assert sorted(connection.is_trusted for connection in connections) == [False] * 2 + [True] * 6
@@ -105,12 +105,17 @@ def test_overload_ends_a_stalled_upload_and_then_the_newest_request(
 ) -> None:
     monkeypatch.setattr(http_connection, "MAX_CONNECTIONS", 4)
     connections: set[http_connection.HttpConnection] = set()
-    opened = [http_connection.HttpConnection(Mock(), None, connections, Mock()) for _ in range(6)]
+    buffer = memoryview(bytearray(100))
+    opened = [
+        http_connection.HttpConnection(Mock(), None, connections, Mock(), buffer) for _ in range(6)
+    ]
     for connection, body in zip(opened, [b"ab", b"a", b"ab", b"ab", b"ab", b"ab"], strict=True):
         connection.connection_made(make_transport())
         connection.is_trusted = True
         connection.task = Mock()
-        connection.data_received(b"POST / HTTP/1.1\r\nContent-Length: 2\r\n\r\n" + body)
+        sent = b"POST / HTTP/1.1\r\nContent-Length: 2\r\n\r\n" + body
+        connection.get_buffer(-1)[: len(sent)] = sent
+        connection.buffer_updated(len(sent))
     assert sorted(map(opened.index, connections)) == [0, 2, 3, 5]
 
 

@@ -21,31 +21,32 @@ import asyncio
 import re
 import time
 import zlib
-from collections.abc import AsyncIterator, Callable, Mapping
+from collections.abc import AsyncIterator, Callable, Iterator, Mapping
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import contextmanager
 from functools import lru_cache, partial
 from typing import Any
 from urllib.parse import parse_qsl
 
 import msgspec
 import numpy as np
+from msgspec.structs import replace
 from PIL import PngImagePlugin
 
 from drlctl.client.client import MAX_REPEATS
 from drlctl.client.request_inputs import Data, is_file_array, is_quick_to_convert, takes_drawing
-from drlctl.client.responses import DeadlineMissed, InputRefused, Overloaded, RequestFailed
+from drlctl.client.responses import DeadlineMissed, Overloaded, RequestFailed
 from drlctl.client.submitter import PreparedRequest, RequestOptions, ServedModel, prepare_request
 from drlctl.frontends.http.device import LocalDevice
+from drlctl.frontends.http.replies import JSON_LENGTH, Replier, respond_json
 from drlctl.frontends.inference_protocol import (
     InferenceRequest,
     describe_config,
     describe_model,
-    encode_outputs,
     read_plain_texts,
     read_request,
     takes_files,
 )
-from drlctl.frontends.summary import report_computation, report_findings
 from drlctl.http_server.connection import MAX_CONNECTIONS, HttpConnection, HttpRequest, HttpResponse
 from drlctl.monitoring.http_status import make_api_error
 from drlctl.runtime.artifacts.manifest import Manifest
@@ -61,11 +62,9 @@ from drlctl.runtime.errors import (
 from drlctl.runtime.host.limits import read_free_memory_bytes
 from drlctl.runtime.host.software import SOFTWARE_VERSION
 from drlctl.runtime.media.images import JPEG_OR_PNG
-from drlctl.runtime.messages import ANSWERED, Outcome
-from drlctl.runtime.transport.codecs.payload import MAX_TENSOR_BYTES, Payload, pack, unpack
+from drlctl.runtime.messages import Submit
+from drlctl.runtime.transport.codecs.payload import MAX_TENSOR_BYTES, pack
 
-JSON_LENGTH = "inference-header-content-length"
-"""The header with the length of the JSON before binary tensors."""
 OPTIONS = (
     "deadline_s",
     "tenant",
@@ -94,8 +93,6 @@ MAX_UNANSWERED = MAX_CONNECTIONS - 20
 """The other connections remain for refusals and probes."""
 QUICK_JSON_BYTES = 1 << 14
 """JSON that is longer than this is parsed in a thread, one request after the other."""
-QUICK_OUTPUT_BYTES = 1 << 14
-"""Outputs that are larger than this are converted to a response in a thread."""
 
 _READER = ThreadPoolExecutor(1, "json")
 _TEXTS = re.compile(rb'"BYTES"|\\')
@@ -147,7 +144,8 @@ class InferenceApi:
                 device = self.device
             if match is None or device is None:
                 return self._describe(request.method, path, match)
-            await self._receive(request, body)
+            with _count_hang_up(device, request):
+                await self._receive(request, body)
             if self._num_unanswered >= MAX_UNANSWERED and not device.make_room():
                 raise _Refusal(503, f"{MAX_UNANSWERED} requests are in flight")
             self._num_unanswered += 1
@@ -180,17 +178,17 @@ class InferenceApi:
             )
         if path == "/v2":
             extensions = ["binary_tensor_data", "classification"]
-            return _respond_json(
+            return respond_json(
                 {"name": "drlctl", "version": SOFTWARE_VERSION, "extensions": extensions}
             )
         if path == "/v2/health/live":
-            return _respond_json({"live": True})
+            return respond_json({"live": True})
 
         if self.device is None:
             raise _Refusal(503, "the device is starting or stopping")
         if match is None:
-            return _respond_json(_describe_device(self.device, path))
-        return _respond_json(_describe_served_model(self.device, match))
+            return respond_json(_describe_device(self.device, path))
+        return respond_json(_describe_served_model(self.device, match))
 
     async def _receive(self, request: HttpRequest, body: bytearray) -> None:
         """Fill the body, and count it for the limit of memory."""
@@ -309,17 +307,39 @@ async def _infer(
     lag_s = request.connection.measure_lag_s(request)
     # A release may replace the version while a thread prepares the input.
     for _ in range(1 + MAX_REPEATS):
-        asked, prepared = await _prepare(device, path, request, body)
-        inputs = pack(prepared.input.tensors)
-        outcome, outputs = await device.submit(
-            prepared.submit, inputs, request.received_at_s, lag_s
+        with _count_hang_up(device, request):
+            asked, prepared = await _prepare(device, path, request, body)
+
+        replier = Replier(request, prepared, asked, device.confirm)
+        outcome, outputs, written = await device.submit(
+            _postpone_timeout(prepared.submit, request),
+            pack(prepared.input.tensors),
+            replier.begin,
+            began_at_s=request.began_at_s,
+            lag_s=lag_s,
         )
         if outcome.status != "bad_input" or not outcome.next_version or path["version"]:
             break
 
-    if sum(map(len, outputs.frames)) <= QUICK_OUTPUT_BYTES:
-        return _build_response(prepared, outcome, outputs, asked)
-    return await asyncio.to_thread(_build_response, prepared, outcome, outputs, asked)
+    return written or await replier.build(outcome, outputs)
+
+
+@contextmanager
+def _count_hang_up(device: LocalDevice, request: HttpRequest) -> Iterator[None]:
+    """Count a client that hangs up during the block, before the device knows of its request."""
+    try:
+        yield
+    except asyncio.CancelledError:
+        device.count_cancellation(time.perf_counter() - request.began_at_s)
+        raise
+
+
+def _postpone_timeout(submit: Submit, request: HttpRequest) -> Submit:
+    """A slow upload may make a request miss its SLO, but not time out."""
+    upload_s = request.received_at_s - request.began_at_s
+    if upload_s > 0 and submit.grace_s > 0:
+        return replace(submit, grace_s=submit.grace_s + upload_s)
+    return submit
 
 
 async def _prepare(
@@ -347,7 +367,7 @@ async def _prepare(
                 data,
                 options,
                 model,
-                request.received_at_s,
+                request.began_at_s,
                 is_second_choice=bool(error),
             )
             if is_quick_to_convert(data, model.manifest):
@@ -484,57 +504,3 @@ def _read_length(request: HttpRequest, header: str) -> int | None:
     if text is not None and not (text.isascii() and text.isdigit() and len(text) < 20):
         raise InvalidInput(f"the header {header} must be a number of bytes, got {text[:100]!r}")
     return int(text) if text is not None else None
-
-
-def _build_response(
-    prepared: PreparedRequest, outcome: Outcome, payload: Payload, asked: InferenceRequest | None
-) -> HttpResponse:
-    """The findings for a file, or the tensors that the JSON has `asked` for.
-
-    Raises RequestFailed.
-    """
-    manifest = prepared.model.manifest
-    try:
-        response = prepared.read((outcome, unpack(payload).tensors))
-    # Tensors may be NaN, as from the untouched model; perf_analyzer's random inputs cause that.
-    except InputRefused as exc:
-        response = exc.response
-        if asked is None or not response.tensors:
-            raise
-
-    named = {"model_name": response.model, "model_version": response.version}
-    if asked is None:
-        return _respond_json(
-            {
-                **named,
-                **report_findings(response, manifest),
-                "parameters": report_computation(response),
-            }
-        )
-
-    outputs = encode_outputs(response.tensors, asked, manifest)
-    warning = (
-        {"warning": response.outcome.message} if response.outcome.status not in ANSWERED else {}
-    )
-    # The protocol's parameters cannot be nested.
-    placement = msgspec.structs.asdict(response.placement) if response.placement else {}
-    same_id = {"id": asked.id} if asked.id is not None else {}
-    described = {
-        **named,
-        **same_id,
-        "outputs": outputs.described,
-        "parameters": report_computation(response) | placement | warning,
-    }
-    if not outputs.binary:
-        return _respond_json(described)
-
-    text = msgspec.json.encode(described)
-    return HttpResponse(
-        b"".join([text, *outputs.binary]),
-        headers={JSON_LENGTH: str(len(text))},
-        media_type="application/octet-stream",
-    )
-
-
-def _respond_json(value: object) -> HttpResponse:
-    return HttpResponse(msgspec.json.encode(value) + b"\n", media_type="application/json")

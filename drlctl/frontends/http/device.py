@@ -19,11 +19,13 @@ class LocalDevice:
     def __init__(self, node: NodeLoop) -> None:
         assert isinstance(node.machine, DeviceMachine), "only devices serve the API"
         self.submit = node.submit
+        self.confirm = node.confirm
         self.make_room = node.make_room
         self.try_image = node.try_image
         self.throttle = node.throttle
         self._node = node.machine.node
         self.count_refusal = node.machine.slo.count_frontend_refusal
+        self.count_cancellation = node.machine.slo.count_frontend_cancellation
         self._assigner = node.machine.assigner
 
     @property

@@ -24,6 +24,7 @@ from drlctl.runtime.core.clients import KnownClient
 from drlctl.runtime.core.device.cascade import CascadeThresholds, restore_first_round
 from drlctl.runtime.core.device.decider import Decider
 from drlctl.runtime.core.device.degradation import LossLimiter
+from drlctl.runtime.core.device.deliveries import Deliveries, Delivery
 from drlctl.runtime.core.device.dispatcher import Dispatcher
 from drlctl.runtime.core.device.failover import Failover
 from drlctl.runtime.core.device.intake import Assigner, Intake
@@ -102,6 +103,7 @@ class DeviceMachine:
         self.thresholds = CascadeThresholds(node)
         self.decider = Decider(node, self._limiter, self.thresholds, fallback)
         self.outcomes = Outcomes(node, radio, self.ledger)
+        self._deliveries = Deliveries()
         self.own_requests: deque[DeviceRequest] = deque()
         """Requests that features have made, such as audits.
 
@@ -267,10 +269,9 @@ class DeviceMachine:
             self._send_outcome(request, end, at_s)
 
     def _send_outcome(self, request: DeviceRequest, end: Response | Failed, at_s: float) -> None:
-        """Send a request's outcome to its client, and show it to the policy and the hooks."""
+        """Send a request's outcome to its client, show it to the policy, and count it."""
         next_version = self._find_next_version(request.submit)
         outcome = self.outcomes.record_end(request, end, next_version, at_s)
-        self.slo.count_end(request, outcome)
 
         outputs = end.outputs if request.submit.with_output else NO_PAYLOAD
         self.node.out.append(
@@ -280,7 +281,23 @@ class DeviceMachine:
         was_decided_here = request.observation is not None and not request.caller.decides
         if request.policy is not None and was_decided_here:
             request.policy.observe(request.request_id, outcome)
+
+        if outcome.awaits_confirmation:
+            self._deliveries.add(Delivery(request, outcome), at_s)
+        else:
+            self._count(request, outcome)
+
+    def _count(self, request: DeviceRequest, outcome: messages.Outcome) -> None:
+        """Count a request whose latency is final, and show it to the hooks."""
+        self.outcomes.count(request, outcome)
+        self.slo.count_end(request, outcome)
         self._report(request.caller, outcome, request)
+
+    def _count_overdue(self, at_s: float) -> None:
+        """Count the requests whose clients have neither a response nor confirmed one in time."""
+        for delivery in self._deliveries.take_expired(at_s):
+            self._count(*delivery)
+        self.slo.count_overdue(at_s)
 
     def _report(
         self, caller: KnownClient, outcome: messages.Outcome, request: DeviceRequest | None
@@ -305,6 +322,8 @@ class DeviceMachine:
                 self._on_decided(event, message)
             case messages.Cancel():
                 self._on_cancel(event, message)
+            case messages.Confirmation():
+                self._on_confirmation(event, message)
             case StartEpisode():
                 self._on_start_episode(event, message)
             case messages.ManifestQuery():
@@ -338,10 +357,18 @@ class DeviceMachine:
 
     def _on_cancel(self, event: Received, cancel: messages.Cancel) -> None:
         caller = self.node.clients.find(event.peer, 0)
-        request = self.requests.get(make_local_id(caller.number, cancel.request_id))
-        if request is not None:
+        request_id = make_local_id(caller.number, cancel.request_id)
+        if request_id in self.requests:
             self.node.counters["cancelled"] += 1
-            self._end(request, None, event.at_s)
+            self._end(self.requests[request_id], None, event.at_s)
+        elif request_id in self._deliveries:
+            self._count(*self._deliveries.give_up(request_id, event.at_s))
+
+    def _on_confirmation(self, event: Received, confirmation: messages.Confirmation) -> None:
+        caller = self.node.clients.find(event.peer, 0)
+        request_id = make_local_id(caller.number, confirmation.request_id)
+        if request_id in self._deliveries:
+            self._count(*self._deliveries.confirm(request_id, confirmation.latency_s))
 
     def _refuse_work(self, peer: bytes, work: Work) -> None:
         """Reply to a sender that has mistaken the device for a server."""
@@ -358,7 +385,7 @@ class DeviceMachine:
         """Check a new request, and start its flow unless it is refused."""
         caller = self.node.clients.note_request(event.peer, 0, event.at_s)
         request_id = make_local_id(caller.number, submit.request_id)
-        if request_id in self.requests:
+        if request_id in self.requests or request_id in self._deliveries:
             self.node.counters["duplicates"] += 1
             return
 
@@ -494,7 +521,7 @@ class DeviceMachine:
             self._choose_edge(event)
 
     def _on_tick(self, tick: Tick) -> None:
-        self.slo.count_overdue(tick.at_s)
+        self._count_overdue(tick.at_s)
         if tick.traffic_bytes:
             self.ledger.correct_traffic(tick.traffic_bytes)
         self._set_rest(tick.at_s)
@@ -572,7 +599,7 @@ class DeviceMachine:
 
     def status(self, request_id: int, at_s: float) -> StatusReport:
         """The reply to the status query `request_id`, with the ended requests and the edges."""
-        self.slo.count_overdue(at_s)
+        self._count_overdue(at_s)
         report = self.node.status(request_id, at_s)
         own, *upstream = report.telemetry
         num_waiting = own.num_waiting + sum(map(len, self.dispatcher.queues.values()))

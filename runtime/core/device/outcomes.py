@@ -17,6 +17,7 @@ from msgspec.structs import replace
 from drlctl.runtime.artifacts.losses import find_techniques, name_choice
 from drlctl.runtime.artifacts.manifest import Manifest
 from drlctl.runtime.core import accounts
+from drlctl.runtime.core.device.deliveries import needs_confirmation
 from drlctl.runtime.core.device.ledger import Ledger
 from drlctl.runtime.core.device.request import DeviceRequest, ExitPrediction
 from drlctl.runtime.core.events import Send
@@ -208,22 +209,18 @@ class Outcomes:
     def record_end(
         self, request: DeviceRequest, end: Response | Failed, next_version: str, at_s: float
     ) -> Outcome:
-        """Count an accepted request that has ended, and build its outcome."""
+        """Charge an accepted request that has ended, and build its outcome."""
         submit = request.submit
-        latency_s = submit.waited_s + at_s - request.arrived_at_s
+        latency_s = request.measure_age_s(at_s)
         status = _find_status(submit, end, latency_s)
         response = end if isinstance(end, Response) else NO_RESPONSE
-        last = _find_last_attempt(request, end)
+        last = _find_last_attempt(request, has_failed=isinstance(end, Failed))
         replaced_decision = self._record_failover(request, last)
 
         joules = self.measure_joules(request)
-        self._node.counters["results" if status == "ok" else f"failed_{status}"] += 1
         if self._ledger.has_prices:
             is_computed = request.prediction is not None and response.reused == "no"
             accounts.charge_energy(self._ledger.balance, joules, is_computed=is_computed)
-
-        plan = None if last is None else last.plan
-        self.totals.add(plan, request.decided_by, status, latency_s)
 
         exit = predicted_class = confidence = None
         if request.prediction is not None:
@@ -238,7 +235,7 @@ class Outcomes:
             request_id=submit.request_id,
             status=status,
             message=end.message if isinstance(end, Failed) else "",
-            decision=None if plan is None else plan.decision,
+            decision=None if last is None else last.plan.decision,
             first_decision=replaced_decision,
             decided_by=request.decided_by,
             latency_s=latency_s,
@@ -263,7 +260,17 @@ class Outcomes:
             next_version=next_version,
             next_deadline_s=self._node.limits.deadline_s,
             next_timeout_s=self._node.limits.timeout_s,
+            awaits_confirmation=needs_confirmation(request, end),
         )
+
+    def count(self, request: DeviceRequest, outcome: Outcome) -> None:
+        """Add a request to the totals, once its latency is final."""
+        status = outcome.status
+        self._node.counters["results" if status == "ok" else f"failed_{status}"] += 1
+
+        last = _find_last_attempt(request, has_failed=status not in ANSWERED)
+        plan = None if last is None else last.plan
+        self.totals.add(plan, request.decided_by, status, outcome.latency_s)
 
     def _record_failover(self, request: DeviceRequest, last: Attempt | None) -> Decision | None:
         """If another attempt has replaced the decided one, note why and return the old decision."""
@@ -294,7 +301,7 @@ def _find_status(submit: Submit, end: Response | Failed, latency_s: float) -> St
     return "late" if has_missed_slo else "ok"
 
 
-def _find_last_attempt(request: DeviceRequest, end: Response | Failed) -> Attempt | None:
+def _find_last_attempt(request: DeviceRequest, *, has_failed: bool) -> Attempt | None:
     """The attempt that the outcome describes; None if the request is undecided.
 
     That is the one that computed the response, or the newest one of a failed request. For a reused
@@ -302,7 +309,7 @@ def _find_last_attempt(request: DeviceRequest, end: Response | Failed) -> Attemp
     """
     if request.computed is not None:
         return request.computed
-    if isinstance(end, Failed) and request.attempts and not request.is_late:
+    if has_failed and request.attempts and not request.is_late:
         return request.attempts[-1]
     return request.first
 

@@ -93,6 +93,10 @@ class DeviceRequest(Request, kw_only=True):
     The device's accounts were charged with it when they were sent.
     """
 
+    def measure_age_s(self, at_s: float) -> float:
+        """The time for which its client has waited."""
+        return self.submit.waited_s + at_s - self.arrived_at_s
+
 
 class FirstPrediction(msgspec.Struct, frozen=True):
     """The class that the first step of a cascade predicts."""

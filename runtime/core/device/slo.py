@@ -80,13 +80,14 @@ class SloCounter:
 
     def count_overdue(self, at_s: float) -> None:
         """Count the unfinished requests whose deadline has passed."""
-        overdue = [each for each in self._uncounted if _measure_age_s(each, at_s) > each.deadline_s]
+        unfinished = (each for each in self._uncounted if each.flow is not None)
+        overdue = [each for each in unfinished if each.measure_age_s(at_s) > each.deadline_s]
         for request in overdue:
             self._count_unanswered(request)
             self._overdue.add(request)
 
     def count_end(self, request: DeviceRequest, outcome: Outcome) -> None:
-        """Count a request that has got its outcome, unless it was counted as overdue."""
+        """Count a request whose client has its outcome, unless it was counted as overdue."""
         if outcome.status != "bad_input":
             self._note_input(request)
 
@@ -109,7 +110,7 @@ class SloCounter:
         """Count a miss if the client has waited until the deadline. Otherwise nothing is known."""
         self._note_input(request)
 
-        has_waited = _measure_age_s(request, at_s) >= SHORTEST_SHARE * request.deadline_s
+        has_waited = request.measure_age_s(at_s) >= SHORTEST_SHARE * request.deadline_s
         if has_waited and request in self._uncounted:
             self._count_unanswered(request)
 
@@ -125,6 +126,11 @@ class SloCounter:
         """Count a request that a frontend has refused, and so never reaches the device."""
         self._node.counters[f"failed_{status}"] += 1
         self._count_refused(status, self._node.limits.deadline_s)
+
+    def count_frontend_cancellation(self, waited_s: float) -> None:
+        """Count a miss if a client hangs up after the SLO, while a frontend reads its input."""
+        if waited_s >= SHORTEST_SHARE * self._node.limits.deadline_s > 0:
+            self.count_frontend_refusal("deadline")
 
     def _note_input(self, request: DeviceRequest) -> None:
         if not self._is_experiment(request.caller):
@@ -193,7 +199,3 @@ class SloCounter:
         had_too_little_time = status in OUT_OF_TIME and deadline_s < SHORTEST_SHARE * slo_s
         if is_present_slo and not had_too_little_time:
             accounts.count_request(self._ledger.balance, is_missed=is_missed)
-
-
-def _measure_age_s(request: DeviceRequest, at_s: float) -> float:
-    return request.submit.waited_s + at_s - request.arrived_at_s

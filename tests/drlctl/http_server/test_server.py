@@ -6,17 +6,21 @@ import asyncio
 import contextlib
 import logging
 import random
+import select
 import sys
 import time
 import urllib.request
 from collections.abc import AsyncIterator
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 
 from drlctl.http_server.connection import MAX_HEADER_BYTES, HttpRequest, HttpResponse
 from drlctl.http_server.server import HttpServer
-from tests.support.live.raw_http import connect, echo, from_file, make_request, read_all
+from tests.support.live.processes import until
+from tests.support.live.raw_http import LIMIT_S, connect, echo, from_file, make_request, read_all
 
 
 def test_it_stops_without_an_error_while_a_page_follows_a_stream(
@@ -69,6 +73,55 @@ def test_a_request_is_dated_by_its_arrival_and_not_by_its_reading() -> None:
         lag_s = float(read_all(connection).rpartition(b"\n")[2])
     assert lag_s > 0.1
     assert requests[0].received_at_s > sent_at_s - 0.05
+
+
+@pytest.mark.skipif(sys.platform != "linux", reason="only Linux tells when data have arrived")
+@pytest.mark.parametrize("has_tls", [False, True])
+def test_a_large_upload_begins_with_its_first_byte(certificate: Path, *, has_tls: bool) -> None:
+    """The server stands still for 0.3 s. With TLS, the request waits for the handshake."""
+    used = certificate if has_tls else None
+    body = bytes(20_000_000)
+
+    async def date(request: HttpRequest) -> HttpResponse:
+        await echo(request)
+        return HttpResponse(b"%f" % request.began_at_s)
+
+    def upload() -> float:
+        with connect(server, used) as connection:
+            head = make_request("/", f"Content-Length: {len(body)}", "Connection: close")
+            connection.sendall(head + body)
+            return float(read_all(connection).rpartition(b"\n")[2])
+
+    with (
+        pytest.MonkeyPatch.context() as patch,
+        contextlib.closing(HttpServer("127.0.0.1:0", date, from_file(used))) as server,
+        ThreadPoolExecutor() as pool,
+    ):
+        patch.setattr("drlctl.http_server.connection.HANDSHAKE_PAUSE_S", LIMIT_S)
+        with server.lend_loop():
+            uploading = pool.submit(upload)
+            until(lambda: select.select(server._listener.sockets, [], [], 0)[0])
+            time.sleep(0.3)
+            resumed_at_s = time.perf_counter()
+        assert uploading.result() < resumed_at_s
+
+
+@pytest.mark.skipif(sys.platform != "linux", reason="only Linux tells when data have arrived")
+@pytest.mark.parametrize("step_s", [-3600, 3600])
+def test_setting_the_wall_clock_does_not_age_a_request(
+    monkeypatch: pytest.MonkeyPatch, step_s: float
+) -> None:
+    stepped = SimpleNamespace(time=lambda: time.time() + step_s)
+    monkeypatch.setattr("drlctl.runtime.transport.tcp.time", stepped)
+    with (
+        contextlib.closing(
+            HttpServer("127.0.0.1:0", lambda request: HttpResponse(b"%f" % request.began_at_s))
+        ) as server,
+        connect(server) as connection,
+    ):
+        connection.sendall(make_request("/", "Connection: close"))
+        began_at_s = float(read_all(connection).rpartition(b"\n")[2])
+    assert began_at_s == pytest.approx(time.perf_counter(), abs=LIMIT_S)
 
 
 LAST = make_request("/last", "Connection: close")

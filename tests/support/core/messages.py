@@ -13,6 +13,7 @@ from drlctl.runtime.messages import (
     Cancel,
     Chunk,
     ChunkQuery,
+    Confirmation,
     Contribution,
     ControllerReport,
     Decided,
@@ -181,6 +182,8 @@ CASES: list[tuple[Message, list[np.ndarray]]] = [
     ),
     (Ack(request_id=1), []),
     (Cancel(request_id=1, client=2), []),
+    (Confirmation(request_id=1, latency_s=0.2), []),
+    (Submit(request_id=1, model="m", deadline_s=0.3, confirms=True, clock=7, sent_at_s=9.5), []),
     (
         Result(request_id=1, exit=1, spans=(), receipt=Receipt(-1.0, 0.1, 2, 1.5, ((1, 0.2),))),
         [FLOATS],

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import msgspec
 import pytest
-from msgspec.structs import astuple
+from msgspec.structs import astuple, replace
 
 from drlctl.operate.status import build_status
 from drlctl.operate.status_screen import print_status
@@ -15,7 +15,7 @@ from drlctl.runtime.core.device.ledger import load_ledger, save_ledger
 from drlctl.runtime.core.device.machine import DeviceMachine
 from drlctl.runtime.core.events import ReleaseLoaded, Tick
 from drlctl.runtime.core.policy import RequestLimits
-from drlctl.runtime.messages import Cancel, ReleaseRef, Rollout
+from drlctl.runtime.messages import Cancel, Confirmation, ReleaseRef, Rollout
 from drlctl.runtime.messages.goals import DeviceGoals, summarise_goals
 from drlctl.runtime.messages.health import Condition
 from drlctl.runtime.node.features.releases import Releases
@@ -180,3 +180,55 @@ def test_a_deadline_just_below_the_slo_counts_and_the_status_has_the_latest_miss
     device.handle(computed(0, 4.0, 5.6, [LOGITS]))
     serve(device, at_s=6.0, took_s=0.4)
     assert list(device.slo.fastest_s.values()) == pytest.approx([0.1])
+
+
+def respond_to_remote_client(device: DeviceMachine) -> None:
+    """The device takes 0.1 s, and cannot know how long the client has waited before."""
+    device.handle(submit(0, 1.0, grace_s=30, confirms=True))
+    (outcome,) = sent(device.handle(computed(0, 1.0, 1.1, [LOGITS])), "down")
+    assert (outcome.status, outcome.awaits_confirmation) == ("ok", True)
+
+
+def count(device: DeviceMachine, at_s: float) -> tuple[int, int]:
+    counters = device.status(0, at_s).counters
+    totals = counters.get("slo_on_time", 0), counters.get("slo_missed", 0)
+    assert totals == (counters.get("results", 0), counters.get("failed_late", 0))
+    return totals
+
+
+@pytest.mark.parametrize(("latency_s", "totals"), [(0.9, (1, 0)), (1.6, (0, 1))])
+def test_a_request_counts_once_with_the_latency_that_its_client_confirms(
+    device: DeviceMachine, latency_s: float, totals: tuple[int, int]
+) -> None:
+    respond_to_remote_client(device)
+    assert count(device, 2.1) == (0, 0), "the confirmation may be on its way"
+
+    for _ in range(2):
+        device.handle(received(Confirmation(request_id=0, latency_s=latency_s), at_s=2.2))
+    device.handle(received(Rollout(), at_s=2.3, source="controller"))
+    (report,) = sent(device.handle(Tick(at_s=2.5)), "controller")
+    assert [each.latency_s for each in report.ended] == [latency_s]
+    assert count(device, 99.0) == totals
+
+
+def test_a_response_that_is_never_confirmed_is_a_miss(device: DeviceMachine) -> None:
+    respond_to_remote_client(device)
+    assert count(device, 5.0) == (0, 1)
+
+
+@pytest.mark.parametrize(("at_s", "totals"), [(1.5, (1, 0)), (2.1, (0, 1))])
+def test_a_cancellation_ends_the_wait_for_a_confirmation(
+    device: DeviceMachine, at_s: float, totals: tuple[int, int]
+) -> None:
+    respond_to_remote_client(device)
+    device.handle(received(Cancel(request_id=0), at_s=at_s))
+    assert count(device, at_s) == totals
+
+
+def test_a_small_response_needs_no_confirmation_if_the_start_is_known(
+    device: DeviceMachine,
+) -> None:
+    device.handle(replace(submit(0, 1.0, grace_s=30, confirms=True), lag_s=0.0))
+    (outcome,) = sent(device.handle(computed(0, 1.0, 1.1, [LOGITS])), "down")
+    assert not outcome.awaits_confirmation
+    assert count(device, 1.1) == (1, 0)
