@@ -24,9 +24,10 @@ from drlctl.envs.cost.model import CostModel, build_cost_model, list_allowed_dec
 from drlctl.envs.cost.predictor import Predictor
 from drlctl.envs.cost.ranges import compute_median_rate
 from drlctl.envs.observation_batch import RawState
-from drlctl.envs.scenario import LONGER_KEYS, Scenario, list_shipped_scenarios
+from drlctl.envs.scenario import LONGER_KEYS, Scenario
 from drlctl.runtime.core.topology import TierConfig
 from drlctl.runtime.errors import InvalidConfig, InvalidDecision, InvalidProfile
+from drlctl.runtime.host.advice import quote
 from drlctl.runtime.messages import TIERS, Tier
 from drlctl.runtime.profiling.profile import Machine, Profile
 
@@ -238,9 +239,8 @@ def _suggest_remedy(scenario: Scenario, profile: Profile) -> str:
             " a network"
         )
     if profile.of_running_nodes:
-        return "measure again with `drlctl profile --site`"
-    file = scenario.name if scenario.name in list_shipped_scenarios() else f"{scenario.name}.toml"
-    return f"measure a new one with `drlctl profile {profile.model} {file}`"
+        return f"measure again with `drlctl profile {quote(profile.model)} --site`"
+    return f"measure a new one with `drlctl profile {quote(profile.model, scenario.argument)}`"
 
 
 def _check_measured(scenario: Scenario, profile: Profile) -> None:

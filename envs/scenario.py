@@ -302,6 +302,11 @@ class Scenario(Config, kw_only=True):
             )
 
     @property
+    def argument(self) -> str:
+        """The word for it in an advised command. A scenario does not know its own file."""
+        return self.name if self.name in list_shipped_scenarios() else "SCENARIO.toml"
+
+    @property
     def allowance(self) -> Allowance:
         """The lossy techniques that the scenario allows."""
         return self.lossy.allowance

@@ -35,6 +35,7 @@ from drlctl.envs.job_config import JobConfig
 from drlctl.envs.scenario import Scenario
 from drlctl.runtime.artifacts.manifest import Manifest
 from drlctl.runtime.errors import InvalidBundle
+from drlctl.runtime.host.advice import quote
 from drlctl.runtime.storage.files import encode_json, open_regular, replace_directory
 from drlctl.runtime.storage.newer_data import (
     describe_newer_file,
@@ -188,7 +189,7 @@ class Bundle(msgspec.Struct, frozen=True, kw_only=True):
         if trained != scenario.model:
             raise InvalidBundle(
                 f"this bundle is for model {trained!r}, the scenario uses model {scenario.model!r}:"
-                f" train one with `drlctl train {scenario.name}`"
+                f" train one with `drlctl train {quote(scenario.model, scenario.argument)}`"
             )
 
     def check_version(self, version: str) -> None:
@@ -198,8 +199,8 @@ class Bundle(msgspec.Struct, frozen=True, kw_only=True):
             raise InvalidBundle(
                 f"the bundle was trained for version {trained.model_version} of {trained.model!r},"
                 f" got version {version}; train a bundle with `drlctl train"
-                f" {trained.model}`, or add the folder of that version with `drlctl models add"
-                " FOLDER`"
+                f" {quote(trained.model)}`, or add the folder of that version with"
+                " `drlctl models add FOLDER`"
             )
 
     def check_built(self, manifest: Manifest) -> None:

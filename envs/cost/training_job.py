@@ -15,6 +15,7 @@ import numpy as np
 
 from drlctl.envs.scenario import Scenario
 from drlctl.runtime.errors import InvalidProfile
+from drlctl.runtime.host.advice import quote
 from drlctl.runtime.profiling.profile import Profile
 from drlctl.runtime.training.profile.convergence import ConvergenceModel
 from drlctl.runtime.training.profile.job_profile import hash_job
@@ -98,7 +99,7 @@ def build_training_job(scenario: Scenario, profile: Profile) -> TrainingJob | No
     """
     if scenario.job is None:
         return None
-    again = f"measure it with `drlctl profile {scenario.name}`"
+    again = f"measure it with `drlctl profile {quote(profile.model, scenario.argument)}`"
     measured = profile.job
     if measured is None or measured.loss_model is None:
         raise InvalidProfile(

@@ -167,12 +167,12 @@ def with_background() -> Scenario:
         (
             load_scenario("rush-hours"),
             InvalidProfile,
-            "another training job .*; measure it with `drlctl profile rush-hours`",
+            "another training job .*; measure it with `drlctl profile digits-cnn rush-hours`",
         ),
         (
             Scenario(name="mine"),
             InvalidProfile,
-            "uses the real uplink, .*drlctl profile digits-cnn mine.toml",
+            "uses the real uplink, .*drlctl profile digits-cnn SCENARIO.toml",
         ),
     ],
     ids=["codec", "deadline", "background", "job", "real link"],

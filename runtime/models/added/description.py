@@ -9,6 +9,7 @@ import msgspec
 
 from drlctl.runtime.artifacts.manifest import Manifest
 from drlctl.runtime.artifacts.reading import BOXES, CLASS, LABELS, TENSORS
+from drlctl.runtime.host.advice import quote
 from drlctl.runtime.media.images import CROPPING_FITS, ImageSpec
 from drlctl.runtime.models.spec.preprocessing import NEVER_GUESSED, describe_missing, list_missing
 from drlctl.runtime.models.spec.settings import ASSUMED, update_origins
@@ -88,7 +89,7 @@ def describe_guess(manifest: Manifest) -> list[str]:
             f"An earlier drlctl guessed the preprocessing of {manifest.model}:"
             f" {format_options(guess)}"
         ),
-        f"If it is right: `drlctl models confirm {manifest.model}`",
+        f"If it is right: `drlctl models confirm {quote(manifest.model)}`",
         (
             "If it is wrong, add the model again with --preprocess, or on a site run `drlctl"
             f" release {manifest.model} --preprocess NAME`. Without labelled data, that may need"

@@ -102,7 +102,8 @@ def test_a_bundle_of_another_model_is_refused() -> None:
     with pytest.raises(
         InvalidBundle,
         match=(
-            r"for model 'rooms', the scenario uses model 'digits-cnn': .*`drlctl train congested`"
+            r"for model 'rooms', the scenario uses model 'digits-cnn':"
+            " .*`drlctl train digits-cnn congested`"
         ),
     ):
         make_learned_rule(other, ALONE)

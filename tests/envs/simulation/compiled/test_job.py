@@ -167,7 +167,7 @@ def test_a_profile_of_another_job_is_refused() -> None:
         (scenario, msgspec.structs.replace(profile, job=None)),
         (scenario, old),
     ):
-        with pytest.raises(InvalidProfile, match="drlctl profile congested"):
+        with pytest.raises(InvalidProfile, match="drlctl profile digits-cnn congested"):
             build_training_job(wrong, known)
 
 
