@@ -15,7 +15,14 @@ from drlctl.console.exit_codes import EXIT_CODES
 
 INTRODUCTION = """\
 `--help` after any command prints the same text in a terminal. `drlctl --install-completion`
-makes the shell complete commands and options."""
+makes the shell complete commands and options.
+
+A command that has been silent for two seconds shows on stderr what it is waiting for. In a
+terminal, that is one line, which is updated in place. In a pipe or a log, it is a timestamped
+line about every 10 s. With `--json`, stdout still has nothing but JSON.
+
+You can copy the commands that drlctl suggests. They have the quotes that your paths need, and the
+folder of the site if you gave one with `--site`. Replace words in capitals, such as `FOLDER`."""
 
 TYPERS_OWN = ("--help", "--install-completion", "--show-completion")
 
