@@ -131,7 +131,8 @@ def command(
     With --data, a device takes part in the training jobs that one of the site's trainers has
     signed. `--data ''` turns that off.
     """
-    import_for_good("drlctl.operate.joined_node")
+    with _show_joining(token):
+        import_for_good("drlctl.operate.joined_node")
     from drlctl.operate import services
     from drlctl.operate.relocation import move_to_data_dir
     from drlctl.runtime.host.logs import configure
@@ -171,13 +172,18 @@ def command(
             _install_service(folder, starts=False)
         return
 
-    with ProgressLine("joining the site") if token else contextlib.nullcontext():
+    with _show_joining(token):
         machine = _enrol(folder, arguments, needs_node=service or given != NodeOptions())
     if service:
         _install_service(folder, starts=True)
         _print_verdict(folder, machine)
     elif not machine.is_person:
         raise typer.Exit(_run_node(folder, machine, exit_with_parent=exit_with_parent))
+
+
+def _show_joining(token: str) -> contextlib.AbstractContextManager[object]:
+    """Progress for a machine that joins. One that only starts again has its log."""
+    return ProgressLine("joining the site") if token else contextlib.nullcontext()
 
 
 def _install_service(folder: Path, *, starts: bool) -> None:

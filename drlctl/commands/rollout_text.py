@@ -71,6 +71,8 @@ def _print_end(end: RolloutEnd) -> None:
     if view.num_more_behind:
         line += f" and {view.num_more_behind} more"
     print_text(line)
+    for download in view.downloads:
+        print_text(f"{download.name} goes on downloading: {download.describe()}")
 
     if end.num_gone:
         print_text(

@@ -15,6 +15,7 @@ from drlctl.runtime.host.advice import quote
 from drlctl.runtime.keys.identity import split_address
 from drlctl.runtime.messages import DeviceReport, NodeReport, NodeTelemetry, StatusReport
 from drlctl.runtime.messages.health import PROBLEM_KINDS, UNREACHED, Problem, ProblemKind
+from drlctl.runtime.messages.releases import INTERRUPTED
 from drlctl.runtime.messages.route_map import SILENT
 
 MAX_OF_KIND = 3
@@ -29,7 +30,9 @@ def judge_node(name: str, report: StatusReport | DeviceReport | NodeReport) -> I
     """The problems of the node with this name."""
     for kind, fault in report.condition.faults.items():
         yield blame(kind, name, fault)
-    if report.release.error:
+    if report.release.error == INTERRUPTED:
+        yield blame("release", name, f"{INTERRUPTED}; if that lasts, check its link")
+    elif report.release.error:
         yield blame(
             "release",
             name,

@@ -17,20 +17,23 @@ import msgspec
 from msgspec.structs import replace
 
 from drlctl.agents.learned.bundle import BundleFiles
+from drlctl.console.output import ProgressLine
 from drlctl.experiments.studies.fit.run import TrainedVersion
 from drlctl.operate.publishing import publish
 from drlctl.runtime.artifacts.release import Release
 from drlctl.runtime.errors import InvalidRelease
 from drlctl.runtime.host.advice import quote
 from drlctl.runtime.messages import RolloutView
+from drlctl.runtime.messages.releases import INTERRUPTED
 from drlctl.runtime.models.registry import switch_version
+from drlctl.site.folder import is_served
 from drlctl.site.releases import Order, ReleaseFolder, RolloutMode, RolloutState
 from drlctl.site.site_config import list_values
 
 LOOK_S = 0.1
 """Time between two looks at the controller's state."""
 TAKEN_S = 10.0
-"""Time within which a running controller takes up an order, unless the files are very large."""
+"""Time in which a controller that is restarting comes back."""
 CATCH_UP_S = 15.0
 """Longest wait for the last nodes once a release is in use.
 
@@ -100,6 +103,13 @@ def follow(site: Path, order: Order, tell: Callable[[str], None]) -> RolloutEnd:
 
     If a later release has all of its changes, that one counts. `tell` gets each update once.
     """
+    with ProgressLine() as progress:
+        return _follow(site, order, tell, progress)
+
+
+def _follow(
+    site: Path, order: Order, tell: Callable[[str], None], progress: ProgressLine
+) -> RolloutEnd:
     folder = ReleaseFolder(site)
     began_at_s = time.monotonic()
     in_use_at_s: float | None = None
@@ -125,6 +135,7 @@ def follow(site: Path, order: Order, tell: Callable[[str], None]) -> RolloutEnd:
                 tell(line)
 
         told = news
+        progress(_describe_wait(followed, state))
         time.sleep(LOOK_S)
 
 
@@ -225,16 +236,30 @@ def find_rollout_end(
 def _list_news(site: Path, order: Order, state: RolloutState, *, waited_s: float) -> list[str]:
     """The lines that describe how far an order has come, `waited_s` after the waiting began."""
     if state.order_id < order.id:  # the controller has not taken it up
-        if waited_s > TAKEN_S:
-            return [f"waiting for the controller of {site} to begin the rollout; is it running?"]
+        if waited_s > TAKEN_S and not is_served(site):
+            return [
+                "the controller is not running; the rollout begins once `drlctl init` starts it"
+            ]
         return []
 
     view = state.view
     errors = [
-        f"{node.name} cannot load it: {node.release.error}"
+        f"{node.name} {error}" if error == INTERRUPTED else f"{node.name} cannot load it: {error}"
         for node in view.nodes
-        if node.release.error
+        if (error := node.release.error)
     ]
     if view.candidate == order.number:
         return [view.news, *errors]
     return [f"rolling out release {order.number}", *errors]
+
+
+def _describe_wait(order: Order, state: RolloutState) -> str:
+    """The step that a rollout waits for. Of several downloads, it shows the least complete."""
+    view = state.view
+    if state.order_id < order.id:
+        return f"waiting for the controller to verify release {order.number}"
+    if view.downloads:
+        return f"{view.downloads[0].name} is downloading: {view.downloads[0].describe()}"
+    if view.phase == "trial":
+        return "waiting for the canary's requests"
+    return f"waiting for the nodes to fetch and load release {order.number}"

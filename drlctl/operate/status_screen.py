@@ -399,6 +399,10 @@ def _describe_controllers(status: SystemStatus) -> list[str]:
             lines.append(
                 f"{name}  release {report.rollout.present} is in use: {report.rollout.label}"
             )
+        lines += [
+            f"{name}  {download.name} is downloading a release: {download.describe()}"
+            for download in report.rollout.downloads
+        ]
         if report.num_devices > 1:
             lines.append(f"{name}  follows {report.num_devices} devices")
 

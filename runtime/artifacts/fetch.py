@@ -10,7 +10,7 @@ import hashlib
 import math
 import time
 from collections import deque
-from collections.abc import Iterator
+from collections.abc import Callable, Iterable, Iterator
 
 from drlctl.runtime.artifacts.manifest import Manifest, StoredFile, parse_manifest
 from drlctl.runtime.artifacts.store import ArtifactStore
@@ -96,13 +96,27 @@ def fetch_manifest(session: Session, model: str) -> Manifest:
     return manifest
 
 
-def fetch_parts(session: Session, file: StoredFile, store: ArtifactStore) -> None:
-    """Bring what is missing of a file onto the disk, with little memory.
+def fetch_parts(
+    session: Session,
+    files: Iterable[StoredFile],
+    store: ArtifactStore,
+    on_progress: Callable[[int, int], None] = lambda *_: None,
+) -> None:
+    """Bring what is missing of these files onto the disk, with little memory.
 
-    `fetch_file` verifies it, and has the same errors.
+    `fetch_file` verifies each, and has the same errors. `on_progress` gets the bytes that are
+    there, and the total, of the files that were incomplete. So does the controller.
     """
-    for offset, data in _receive_chunks(session, file, store.count_bytes(file.sha256)):
-        store.add_part(file.sha256, offset, data)
+    by_hash = {file.sha256: file for file in files}
+    lacking = [file for file in by_hash.values() if store.count_bytes(file.sha256) < file.num_bytes]
+    total_bytes = sum(file.num_bytes for file in lacking)
+    before_bytes = 0
+    for file in lacking:
+        start = store.count_bytes(file.sha256)
+        for offset, data in _receive_chunks(session, file, start, before_bytes, total_bytes):
+            store.add_part(file.sha256, offset, data)
+            on_progress(before_bytes + offset + len(data), total_bytes)
+        before_bytes += file.num_bytes
 
 
 def fetch_file(session: Session | None, file: StoredFile, store: ArtifactStore) -> bytes:
@@ -146,7 +160,7 @@ def _receive(session: Session, file: StoredFile, parts: ArtifactStore | None) ->
     if parts is None:
         data = b"".join(chunk for _, chunk in _receive_chunks(session, file, 0))
     else:
-        fetch_parts(session, file, parts)
+        fetch_parts(session, [file], parts)
         data = parts.read_beginning(file.sha256)
         parts.drop_parts(file.sha256)
     if (digest := hashlib.sha256(data).hexdigest()) != file.sha256:
@@ -157,10 +171,13 @@ def _receive(session: Session, file: StoredFile, parts: ArtifactStore | None) ->
     return data
 
 
-def _receive_chunks(session: Session, file: StoredFile, offset: int) -> Iterator[tuple[int, bytes]]:
+def _receive_chunks(
+    session: Session, file: StoredFile, offset: int, before_bytes: int = 0, total_bytes: int = 0
+) -> Iterator[tuple[int, bytes]]:
     """The chunks from `offset` on, in order and with their offsets.
 
-    After a silence, it asks again from the first missing one.
+    After a silence, it asks again from the first missing one. If the file is a part of a download
+    of `total_bytes`, `before_bytes` of those come before it.
     """
     window = DownloadWindow()
     # The bytes before `offset` have arrived. Those from there to `next_offset` are asked for, and
@@ -180,8 +197,15 @@ def _receive_chunks(session: Session, file: StoredFile, offset: int) -> Iterator
             next_offset < file.num_bytes
             and next_offset + window.chunk_bytes <= offset + window.num_bytes
         ):
+            done_bytes = before_bytes + min(next_offset + window.chunk_bytes, file.num_bytes)
             session.send(
-                ChunkQuery(sha256=file.sha256, offset=next_offset, max_bytes=window.chunk_bytes)
+                ChunkQuery(
+                    sha256=file.sha256,
+                    offset=next_offset,
+                    max_bytes=window.chunk_bytes,
+                    done_bytes=done_bytes,
+                    total_bytes=total_bytes,
+                )
             )
             asked_at_s.setdefault(next_offset, time.perf_counter())
             next_offset += window.chunk_bytes

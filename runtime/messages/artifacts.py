@@ -13,7 +13,7 @@ from typing import Annotated
 
 import msgspec
 
-from drlctl.runtime.messages.common import Name, Tagged
+from drlctl.runtime.messages.common import Count, Name, Tagged
 
 CHUNK_BYTES = 64 * 1024
 """Largest chunk.
@@ -48,6 +48,10 @@ class ChunkQuery(Tagged, kw_only=True):
     sha256: Sha256
     offset: FileBytes
     max_bytes: Annotated[int, msgspec.Meta(ge=1, le=CHUNK_BYTES)] = CHUNK_BYTES
+    done_bytes: Count = 0
+    """How far the node's download of model files is once it has this chunk."""
+    total_bytes: Count = 0
+    """The size of that download; 0 for a file that is not a part of one."""
 
 
 class Chunk(Tagged, kw_only=True):

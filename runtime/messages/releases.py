@@ -19,10 +19,13 @@ import msgspec
 
 from drlctl.runtime.messages.artifacts import FileBytes, Sha256
 from drlctl.runtime.messages.common import LARGEST, AtLeastOne, Count, Fraction, Name, Tagged, Tier
+from drlctl.runtime.messages.download import Download
 from drlctl.runtime.messages.health import Condition, Error
 
 KILLS = "release {} has ended the node twice, perhaps for lack of memory, and must be released anew"
 """The error of a node that no longer tries a release."""
+INTERRUPTED = "has lost the controller during a download, and will resume it"
+"""The error of a node that has lost the controller while it fetched a release."""
 MAX_TURN_REQUESTS = 120
 """Most requests of a device in one turn of a canary.
 
@@ -111,6 +114,8 @@ class RolloutView(msgspec.Struct, frozen=True, kw_only=True):
     num_nodes: Count = 0
     num_more_behind: Count = 0
     """Nodes that are behind, and are not among `nodes`."""
+    downloads: tuple[Download, ...] = ()
+    """The downloads under way, the least complete first. Of many, only the first few are listed."""
 
     @property
     def behind(self) -> list[NodeReport]:

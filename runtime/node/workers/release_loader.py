@@ -62,7 +62,9 @@ from drlctl.runtime.host.logs import log_state
 from drlctl.runtime.keys.identity import split_address
 from drlctl.runtime.keys.keyring import Keyring
 from drlctl.runtime.messages import NodeReport, Outcome, Refused, ReleaseRef, ReleaseView, Rollout
+from drlctl.runtime.messages.download import DownloadMeter
 from drlctl.runtime.messages.health import MAX_ERROR_CHARS, Condition
+from drlctl.runtime.messages.releases import INTERRUPTED
 from drlctl.runtime.node.config import NodeConfig
 from drlctl.runtime.node.emulation import EmulatedLinks
 from drlctl.runtime.node.release_record import ReleaseRecord
@@ -86,6 +88,8 @@ REFILL_PERIOD_S = 10.0
 FAILED_REFILL_PAUSE_S = 3600.0
 REPAIR_PAUSE_S = 10.0
 """The shortest time between two checks of the models' files."""
+FIRST_LOG_S, LOG_PERIOD_S = 1.5, 10.0
+"""The log shows the progress of a download after the first time, and then with this period."""
 
 
 class Refill:
@@ -334,7 +338,7 @@ class ReleaseLoader(JobThread[Job, ReleaseLoaded]):
             with StoppableSession(self._context, self._controller, self._cancelled) as session:
                 return self._attempt(job.ref, session, applies_settings=job.applies_settings)
         except DrlctlError as exc:
-            return ReleaseLoaded(ref=job.ref, error=str(exc), at_s=0.0)
+            return ReleaseLoaded(ref=job.ref, error=_describe_failure(exc), at_s=0.0)
 
     def _put_in_use(self, ref: ReleaseRef) -> None:
         """Keep a release for the next start."""
@@ -369,7 +373,7 @@ class ReleaseLoader(JobThread[Job, ReleaseLoaded]):
         except Exception as exc:  # noqa: BLE001
             for key in self._workers.models.keys() - known:
                 self._workers.call(DropModel(key=key))
-            return ReleaseLoaded(ref=ref, error=describe_error(exc), at_s=0.0)
+            return ReleaseLoaded(ref=ref, error=_describe_failure(exc), at_s=0.0)
         finally:
             self.record.end_loading(time.perf_counter())
 
@@ -498,9 +502,20 @@ class ReleaseLoader(JobThread[Job, ReleaseLoaded]):
         self, plans: Sequence[tuple[Manifest, MemoryPlan]], session: Session
     ) -> None:
         """Download the files that this tier needs for the planned variants of each model."""
-        for manifest, plan in plans:
-            for file in list_files(manifest, self._config.tier, plan.absent):
-                fetch_parts(session, file, self._store)
+        meter = DownloadMeter(self._config.name)
+        log_at_s = time.perf_counter() + FIRST_LOG_S
+
+        def log_progress(done_bytes: int, total_bytes: int) -> None:
+            nonlocal log_at_s
+            at_s = time.perf_counter()
+            download = meter.measure(done_bytes, total_bytes, at_s)
+            if at_s >= log_at_s:
+                log_at_s = at_s + LOG_PERIOD_S
+                log_state("the node downloads a release", {"progress": download.describe()})
+
+        tier = self._config.tier
+        files = [file for each, plan in plans for file in list_files(each, tier, plan.absent)]
+        fetch_parts(session, files, self._store, log_progress)
 
     def _refill(self) -> None:
         manifests = [
@@ -618,3 +633,8 @@ class ReleaseLoader(JobThread[Job, ReleaseLoaded]):
         if self._unkept is None:
             self._store.hold("kept", self._hashes.get(ref, ()))
             self.record.keep(ref)
+
+
+def _describe_failure(error: Exception) -> str:
+    """Why a release was not loaded. A lost connection is not the release's fault."""
+    return INTERRUPTED if isinstance(error, PeerLost) else describe_error(error)

@@ -71,7 +71,10 @@ class WorkerHandle:
             reply: CallReply = self._calls.receive()
         except OSError as exc:
             exit_code = self.end()
-            how = "hung" if isinstance(exc, TimeoutError) else f"ended {describe_exit(exit_code)}"
+            if isinstance(exc, TimeoutError):
+                how = f"was stopped after {limit_s:.0f} s without a reply"
+            else:
+                how = f"ended {describe_exit(exit_code)}"
             raise ChildProcessError(f"the worker process {how} {activity}") from exc
         return reply
 

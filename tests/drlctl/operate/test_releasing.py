@@ -10,11 +10,13 @@ from typing import Any
 
 import pytest
 
+from drlctl.console.output import ProgressLine
 from drlctl.operate import publishing, releasing
 from drlctl.operate.founding import prepare_site
 from drlctl.operate.publishing import publish
 from drlctl.runtime.errors import InvalidRelease, NotStored
 from drlctl.runtime.messages import NodeReport, ReleaseView, RolloutView
+from drlctl.runtime.messages.download import Download
 from drlctl.site.releases import Order, ReleaseFolder, RolloutState, order_rollback
 from tests.support.live.own_models import add_net
 from tests.support.live.sites import NO_IMAGE_CODECS
@@ -41,6 +43,19 @@ def test_a_node_that_starts_again_is_awaited_or_counted(
     monkeypatch.setattr(releasing, "RESTART_S", restart_s)
     end = releasing.follow(tmp_path, Order(id=2, number=2, mode="direct"), print)
     assert (end.result, end.num_gone) == expected
+
+
+def test_a_rollout_shows_bytes_and_rate_while_it_waits(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    download = Download(name="yard", done_bytes=10**7, total_bytes=4 * 10**7, bytes_per_s=5e5)
+    fetching = RolloutView(present=1, candidate=2, phase="fetching", downloads=(download,))
+    states = iter([RolloutState(order_id=2, view=fetching), make_state(yard=2)])
+    monkeypatch.setattr(ReleaseFolder, "state", lambda _: next(states))
+    steps: list[str] = []
+    monkeypatch.setattr(ProgressLine, "__call__", lambda _, step: steps.append(step))
+    releasing.follow(tmp_path, Order(id=2, number=2, mode="direct"), print)
+    assert steps == ["yard is downloading: 10.0 of 40.0 MB (25%) at 4.00 Mbit/s, 60 s left"]
 
 
 @pytest.fixture

@@ -6,6 +6,7 @@ import hashlib
 import math
 import random
 from collections import deque
+from collections.abc import Callable
 from dataclasses import dataclass, field
 
 import numpy as np
@@ -30,6 +31,7 @@ class Source:
     longer_from_s: float = math.inf
     loss: float = 0.0
     asked: list[int] = field(default_factory=list)
+    on_query: Callable[[ChunkQuery], None] = lambda _: None
     waits_s: list[float] = field(default_factory=list)
     """The backlog of the link after each query."""
     now_s: float = 0.0
@@ -44,6 +46,7 @@ class Source:
         if len(self.asked) >= self.num_chunks:
             raise PeerLost("lost")
         self.asked.append(query.offset)
+        self.on_query(query)
         self._free_at_s = max(self._free_at_s, self.now_s) + query.max_bytes / self.bytes_per_s
         self.waits_s.append(self._free_at_s - self.now_s)
         if self._draw.random() >= self.loss:
