@@ -92,8 +92,8 @@ def describe_guess(manifest: Manifest) -> list[str]:
         f"If it is right: `drlctl models confirm {quote(manifest.model)}`",
         (
             "If it is wrong, add the model again with --preprocess, or on a site run `drlctl"
-            f" release {manifest.model} --preprocess NAME`. Without labelled data, that may need"
-            " --force."
+            f" release {quote(manifest.model)} --preprocess NAME`. Without labelled data, that may"
+            " need --force."
         ),
     ]
 
