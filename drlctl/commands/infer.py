@@ -135,7 +135,7 @@ def command(
     Exit code 1 if there is no response.
 
     A video gives one JSON line for each frame, and needs the extra `video`. For a stream or a
-    camera, frames are dropped while the last one is in flight, and a lost connection is reopened.
+    camera, frames are dropped if the site cannot keep up, and a lost connection is reopened.
     """
     from drlctl.client.client import Client
     from drlctl.client.responses import RequestFailed
@@ -198,7 +198,7 @@ def _print_frames(
 
     configure()
     totals = Counter[str]()
-    num_late = 0
+    num_late = num_damaged = 0
     with (
         contextlib.suppress(KeyboardInterrupt),
         contextlib.closing(answer_frames(client, source, options, is_live=is_live)) as lines,
@@ -212,9 +212,11 @@ def _print_frames(
             else:
                 totals["reused"] += 1
             num_late += line["status"] == "late"
+            num_damaged += bool(line.get("damaged"))
+    damaged = f", {num_damaged} damaged" if num_damaged else ""
     note(
         f"{totals.total()} frames: {totals['computed']} computed, {totals['reused']} reused,"
-        f" {totals['failed']} failed; {num_late} late"
+        f" {totals['failed']} failed; {num_late} late{damaged}"
     )
     raise typer.Exit(1 if totals["failed"] else 0)
 

@@ -22,6 +22,7 @@ from drlctl.runtime.host.extras import needs_extra
 from drlctl.runtime.host.logs import log_state
 from drlctl.runtime.host.passwords import hide_password
 from drlctl.runtime.media.images import MAX_PIXELS
+from drlctl.runtime.media.video_decoder import DEFAULT_FRAMES_PER_S, TrackDecoder
 from drlctl.runtime.media.video_source import describe_failure, is_camera, is_stream, open_source
 
 if TYPE_CHECKING:
@@ -60,6 +61,8 @@ class VideoFrame(NamedTuple):
     """uint8 [height, width, 3], red first."""
     is_live: bool = False
     """Whether it comes from a camera or a stream, and not from a recording."""
+    is_damaged: bool = False
+    """Whether data are missing of it, or of a frame since the last key frame."""
 
 
 def is_video(source: str) -> bool:
@@ -73,7 +76,8 @@ def is_video(source: str) -> bool:
 def read_frames(source: str) -> Generator[VideoFrame]:
     """Every frame, until the file or the stream ends.
 
-    Raises InvalidDataset if it cannot be read or has no frame, and MissingExtra.
+    Raises InvalidDataset if it cannot be read or has no frame, and MissingExtra. A recording that
+    ends before its declared duration raises after its last frame.
     """
     with needs_extra("video", "reading a video"):
         import av
@@ -84,16 +88,15 @@ def read_frames(source: str) -> Generator[VideoFrame]:
         with ExitStack() as stack:
             container = open_source(source, stack)
             track = _prepare_track(container, name)
-            is_live, packets = _read_packets(source, container, track)
-            first_s = None
+            decoder = TrackDecoder(container, track, name)
+            is_live, packets = _judge_source(source, container, track, decoder.read_packets())
             for packet in packets:
-                for frame in _decode_packet(track, packet, name, number):
-                    at_s = _find_time_s(track, frame, number)
-                    if first_s is None:
-                        first_s = at_s
+                for frame, at_s, is_damaged in decoder.decode(packet):
                     pixels = _convert_frame(frame, float(track.sample_aspect_ratio or 1))
-                    yield VideoFrame(number, at_s - first_s, pixels, is_live)
+                    yield VideoFrame(number, at_s, pixels, is_live, is_damaged)
                     number += 1
+            if number and not is_live:
+                decoder.check_complete()
     except (av.FFmpegError, OSError) as exc:
         place = f"frame {number} of {name}" if number else name
         raise InvalidDataset(f"cannot read {place}: {describe_failure(source, exc)}") from None
@@ -125,31 +128,13 @@ def _prepare_track(container: InputContainer, name: str) -> av.VideoStream:
     return track
 
 
-def _decode_packet(
-    track: av.VideoStream, packet: Any, name: str, number: int
-) -> list[av.VideoFrame]:
-    """The frames of a packet. A damaged packet has none, and is logged with the frame `number`."""
-    import av
-
-    try:
-        return track.decode(packet)
-    except av.FFmpegError:  # the image recovers at the next key frame
-        log_state(
-            "a damaged packet of the video is skipped", {"source": name, "frame": number}, "warning"
-        )
-        return []
-
-
-def _find_time_s(track: av.VideoStream, frame: av.VideoFrame, number: int) -> float:
-    """A frame's timestamp. Without one, it follows from the frame's number and the frame rate."""
-    return frame.time if frame.time is not None else number / float(track.guessed_rate or 25)
-
-
-def follow_frames(source: str, *, is_live: bool | None = None) -> Generator[VideoFrame]:
-    """Every frame of a recording once, or the newest frames of a live source without end.
+def follow_frames(
+    source: str, *, is_live: bool | None = None, stopping: threading.Event | None = None
+) -> Generator[VideoFrame]:
+    """Every frame of a recording once, or the newest frames of a live source.
 
     If `is_live` is None, it is detected from the source. A live source that is lost is opened
-    again.
+    again, until the generator is closed or another thread sets `stopping`.
     Raises like `read_frames`; for a live source, only before its first frame.
     """
     frames = read_frames(source)
@@ -160,23 +145,24 @@ def follow_frames(source: str, *, is_live: bool | None = None) -> Generator[Vide
             "the video counts as live, so frames may be dropped; --recording processes every frame",
             {},
         )
+
+    first = first._replace(is_live=bool(is_live))
     if is_live:
-        yield from _keep_newest(source, first, frames)
+        yield from _keep_newest(source, first, frames, stopping or threading.Event())
         return
 
     with closing(frames):
         yield first
-        yield from frames
+        yield from (frame._replace(is_live=False) for frame in frames)
 
 
 def _keep_newest(
-    source: str, first: VideoFrame, rest: Generator[VideoFrame]
+    source: str, first: VideoFrame, rest: Generator[VideoFrame], stopping: threading.Event
 ) -> Generator[VideoFrame]:
     """Read in a thread. While the caller is busy, each new frame replaces the one before."""
-    newest: queue.Queue[VideoFrame | Exception] = queue.Queue(1)
-    stopping = threading.Event()
+    newest: queue.Queue[VideoFrame | Exception | None] = queue.Queue(1)
 
-    def replace(item: VideoFrame | Exception) -> None:
+    def replace(item: VideoFrame | Exception | None) -> None:
         with suppress(queue.Empty):
             newest.get_nowait()
         newest.put(item)
@@ -188,14 +174,17 @@ def _keep_newest(
                     replace(frame)
         except Exception as exc:  # noqa: BLE001  # the caller gets it
             replace(exc)
+        else:
+            replace(None)
 
     reader = threading.Thread(target=keep_reading, name="video", daemon=True)
     reader.start()
     try:
         yield first
-        while not isinstance(item := newest.get(), Exception):
+        while isinstance(item := newest.get(), VideoFrame):
             yield item
-        raise item
+        if item is not None:
+            raise item
     finally:
         stopping.set()
         reader.join(FIRST_PAUSE_S * 4)  # a silent source would hold it for SILENCE_S
@@ -222,7 +211,8 @@ def _read_and_reconnect(
                     if pause_s:
                         log_state("the video source is back", details)
                         pause_s = 0.0
-                    yield frame._replace(number=number, at_s=time.monotonic() - first_s)
+                    at_s = time.monotonic() - first_s
+                    yield frame._replace(number=number, at_s=at_s, is_live=True)
                     number += 1
         except InvalidDataset as exc:
             reason = str(exc)
@@ -258,11 +248,10 @@ def _convert_frame(frame: av.VideoFrame, pixel_aspect: float) -> np.ndarray:
     return pixels[:: -1 if down < 0 else 1, :: -1 if across < 0 else 1]
 
 
-def _read_packets(
-    source: str, container: InputContainer, track: av.VideoStream
+def _judge_source(
+    source: str, container: InputContainer, track: av.VideoStream, packets: Iterator[av.Packet[Any]]
 ) -> tuple[bool, Iterator[av.Packet[Any]]]:
-    """Whether the source is live, and its packets."""
-    packets = container.demux(track)
+    """Whether the source is live, and all its packets, of which that may have read some."""
     if not is_stream(source):
         return is_camera(source), packets
     if container.format.name in ("hls", "dash", "rtsp") or source.lower().startswith("rtmp"):
@@ -277,7 +266,7 @@ def _read_packets(
 def _judge_by_speed(
     packets: Iterator[av.Packet[Any]], track: av.VideoStream
 ) -> tuple[bool, Iterator[av.Packet[Any]]]:
-    """As `_read_packets`. A recording arrives much faster than it plays, and a camera cannot."""
+    """As `_judge_source`. A recording arrives much faster than it plays, and a camera cannot."""
     until_s = time.monotonic() + TRIAL_S
     tried = []
     video_s, num_bytes = 0.0, 0
@@ -298,5 +287,5 @@ def _states_its_end(container: InputContainer, track: av.VideoStream) -> bool:
     Live AVI streams have a made-up one. An index of MP4 may cover only the first fragment.
     """
     if "mp4" in container.format.name:
-        return track.frames > RECORDED_S * float(track.average_rate or 25)
+        return track.frames > RECORDED_S * float(track.average_rate or DEFAULT_FRAMES_PER_S)
     return container.format.name in ("matroska,webm", "flv") and bool(container.duration)

@@ -31,7 +31,7 @@ _FILE_FORMATS = "asf,avi,dhav,dv,flv,h264,hevc,matroska,mjpeg,mov,mpeg,mpegts,og
 
 Playlists are left out, because they can name any other file.
 """
-_NETWORK_PROTOCOLS = "crypto,http,https,rtmp,rtmps,rtp,rtsp,rtsps,srt,tcp,tls,udp"
+_NETWORK_PROTOCOLS = "crypto,http,https,rtmp,rtmps,rtp,rtsp,rtsps,tcp,tls,udp"
 _TLS_SCHEMES = ("https", "rtmps", "rtsps", "tls")
 _ANALYSIS_US = "500000"
 """How much of a stream FFmpeg reads to find its codec, before the first frame."""
@@ -77,7 +77,7 @@ def describe_failure(source: str, exc: Any) -> str:
 
 
 def _open_stream(address: str, stack: ExitStack) -> InputContainer:
-    """Open a URL. RTSP goes over TCP, because lost UDP packets smear the image.
+    """Open a URL. RTSP goes over TCP if the camera can, because lost UDP packets smear the image.
 
     An MP4 file is downloaded first if there is room. Its index may be at its end, and not every
     server can go back from there.
@@ -88,7 +88,7 @@ def _open_stream(address: str, stack: ExitStack) -> InputContainer:
     network |= _collect_authorities(stack)
     # With no allowed segments, FFmpeg refuses HLS here.
     options = {
-        "rtsp_transport": "tcp",
+        "rtsp_flags": "prefer_tcp",
         "analyzeduration": _ANALYSIS_US,
         "allowed_segment_extensions": "none",
     }

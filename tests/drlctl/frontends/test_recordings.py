@@ -5,10 +5,13 @@ web servers.
 from __future__ import annotations
 
 import itertools
+import re
 import shutil
+import socket
 import subprocess
 import threading
 from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing, contextmanager, suppress
 from functools import partial
 from http.server import SimpleHTTPRequestHandler, ThreadingHTTPServer
@@ -20,7 +23,7 @@ import pytest
 
 from drlctl.runtime.errors import InvalidDataset
 from drlctl.runtime.media import video
-from drlctl.runtime.media.video import follow_frames, is_video
+from drlctl.runtime.media.video import follow_frames, is_video, read_frames
 
 av = pytest.importorskip("av", reason="needs the extra `video`")
 pytestmark = [
@@ -34,6 +37,7 @@ PATTERN = f"-f lavfi -i testsrc2=160x96:25,gblur=6 -frames:v {NUM_FRAMES} -g 10"
 LARGE = "-vf noise=alls=60:allf=t -crf 5"
 """Such a file does not fit into FFmpeg's buffers."""
 FRAGMENTS = "-movflags frag_keyframe+empty_moov"
+SESSION = "v=0\r\ns=door\r\nm=video 0 RTP/AVP 96\r\na=rtpmap:96 H264/90000\r\n"
 
 
 @pytest.fixture(autouse=True)
@@ -162,7 +166,70 @@ def test_a_damaged_packet_is_skipped(caplog: pytest.LogCaptureFixture) -> None:
         file.seek([packet.pos for packet in container.demux()][15])
         file.write(b"\xff" * 4)
     assert_like_ffmpeg("a.mp4", "a.mp4", slice(-10, None))
-    assert "damaged packet" in caplog.text
+    assert caplog.text.count("the video is damaged") == 1
+    assert [frame.number for frame in read_frames("a.mp4") if frame.is_damaged] == [15, 16, 17, 18]
+
+
+def test_a_gap_that_the_decoder_conceals_marks_the_frames_until_the_next_key_frame() -> None:
+    content = Path(record(f"-c:v libx264 -bf 0 -sc_threshold 0 {LARGE} a.ts")).read_bytes()
+    with av.open("a.ts") as container:
+        start, stop = [packet.pos for packet in container.demux()][10:12]
+    Path("a.ts").write_bytes(content[: start + 5 * 188] + content[stop - 188 :])
+    damaged = {frame.number for frame in read_frames("a.ts") if frame.is_damaged}
+    # FFmpeg's parser may blame one of the packets before.
+    assert set(range(10, 20)) <= damaged <= set(range(8, 20))
+
+
+@pytest.mark.parametrize("line", ["a.mkv", "a.avi", "-movflags faststart a.mp4"])
+def test_a_file_that_was_copied_in_part_is_an_error(line: str) -> None:
+    file = Path(record(f"{LARGE} {line}"))
+    file.write_bytes(file.read_bytes()[: file.stat().st_size // 2])
+    with pytest.raises(InvalidDataset, match=r"header declares 1\.2 s|cannot read frame"):
+        list(read_frames(str(file)))
+
+
+def test_a_longer_sound_track_and_a_file_from_a_pipe_are_no_damage() -> None:
+    run_ffmpeg(f"-i {record('a.mkv')} -f lavfi -i sine=d=5 -c:v copy sound.mkv")
+    Path("pipe.avi").write_bytes(run_ffmpeg(f"{PATTERN} -f avi -"))
+    for file in ("sound.mkv", "pipe.avi"):
+        assert [frame.is_damaged for frame in read_frames(file)] == [False] * NUM_FRAMES
+
+
+@pytest.mark.parametrize(
+    "line", ["-c:v libx264 -bf 3 a.avi", "-bf 2 a.mpg", "-vf setpts=N*N -vsync passthrough a.mkv"]
+)
+def test_frames_have_the_times_that_ffmpeg_gives_them(line: str) -> None:
+    file = record(line)
+    table = run_ffmpeg(f"-i {file} -vsync passthrough -f framecrc -").decode().splitlines()
+    ticks = np.array([int(row.split(",")[2]) for row in table if not row.startswith("#")])
+    times_s = [frame.at_s for frame in read_frames(file)]
+    assert times_s == pytest.approx((ticks - ticks[0]) / 25, abs=0.01)
+
+
+def test_time_goes_on_in_joined_transport_streams() -> None:
+    Path("joined.ts").write_bytes(2 * Path(record("a.ts")).read_bytes())
+    times_s = [frame.at_s for frame in read_frames("joined.ts")]
+    assert times_s == pytest.approx(np.arange(2 * NUM_FRAMES) / 25)
+
+
+def test_a_camera_without_tcp_is_asked_for_udp() -> None:
+    transports = []
+
+    def talk() -> None:
+        with server.accept()[0] as connection:
+            while request := connection.recv(4096).decode():
+                transports.extend(re.findall(r"Transport: ([\w/]+)", request))
+                status = "461 Unsupported Transport" if request.startswith("SETUP") else "200 OK"
+                body = SESSION if request.startswith("DESCRIBE") else ""
+                number = re.findall(r"CSeq: \d+", request)[0]
+                head = f"RTSP/1.0 {status}\r\n{number}\r\nContent-Length: {len(body)}"
+                connection.sendall(f"{head}\r\n\r\n{body}".encode())
+
+    with socket.create_server(("127.0.0.1", 0)) as server, ThreadPoolExecutor() as pool:
+        pool.submit(talk)
+        with pytest.raises(InvalidDataset):
+            next(read_frames(f"rtsp://127.0.0.1:{server.getsockname()[1]}/door"))
+    assert transports[:2] == ["RTP/AVP/TCP", "RTP/AVP/UDP"]
 
 
 @pytest.mark.long
