@@ -60,6 +60,18 @@ class RequestComparer:
         times = self._compare_times(observation, as_seen)
         return {"cloud" if part == "edge" else part: each for part, each in times.items()}
 
+    def compare_stage_times(self, observation: Observation, ended: Ended) -> dict[Part, Times]:
+        """The result of `compare_times` for the tiers that ran stages of the model.
+
+        A tier that only encodes or forwards a request tells nothing about its speed at the model.
+        """
+        if ended.decision is None:
+            return {}
+        p, q = ended.decision.cuts
+        has_stages = {"device": p > 0, "edge": q > p, "cloud": True}
+        times = self.compare_times(observation, ended)
+        return {part: each for part, each in times.items() if has_stages.get(part)}
+
     def _map_direct_route(
         self, observation: Observation, decision: Decision | None
     ) -> Decision | None:

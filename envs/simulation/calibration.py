@@ -233,6 +233,7 @@ def fit_speeds_and_links(
             continue
 
         usual = _average_ratios(ratios[tier, ""], 1.0)
+        of_any_work = _average_ratios(ratios[tier, None], 1.0)
         # The full variant comes first, so that it is kept if there are too many.
         slowdowns = {
             name: speed.get_slowdown(name) * _average_ratios(ratios[tier, name], usual)
@@ -242,7 +243,7 @@ def fit_speeds_and_links(
         corrected = replace(
             speed,
             slowdowns=limited[:MAX_MEASURED_VARIANTS],
-            decoding=limit_slowdown(speed.decoding * usual),
+            decoding=limit_slowdown(speed.decoding * of_any_work),
         )
         speeds[tier] = TierSpeed(corrected, machine.cores.number)
 
@@ -252,19 +253,22 @@ def fit_speeds_and_links(
 
 def _collect_time_ratios(
     profile: Profile, scenario: Scenario, requests: Sequence[tuple[Observation, Ended]]
-) -> defaultdict[tuple[str, str], list[float]]:
+) -> defaultdict[tuple[str, str | None], list[float]]:
     """The ratios of measured to expected times, by part of the system and variant.
 
-    The variant "" collects the requests of all variants.
+    The variant "" collects the requests of all variants. None also has those that the part has
+    only encoded or forwarded.
     """
     decisions = list_valid_decisions(profile, scenario.techniques)
     comparer = RequestComparer(build_cost_model(profile, scenario, decisions))
 
-    ratios: defaultdict[tuple[str, str], list[float]] = defaultdict(list)
+    ratios: defaultdict[tuple[str, str | None], list[float]] = defaultdict(list)
     for observation, ended in requests:
         if ended.status != "ok" or ended.decision is None:
             continue
         for part, times in comparer.compare_times(observation, ended).items():
+            ratios[part, None].append(times.measured_s / times.expected_s)
+        for part, times in comparer.compare_stage_times(observation, ended).items():
             for variant in ("", ended.decision.variant):
                 ratios[part, variant].append(times.measured_s / times.expected_s)
     return ratios

@@ -107,7 +107,7 @@ def trace_speeds(profile: Profile, scenario: Scenario, device: Timeline) -> Spee
         )
         for request in requests:
             if request.ended.status in ANSWERED:
-                for part, times in comparer.compare_times(
+                for part, times in comparer.compare_stage_times(
                     request.observation, request.ended
                 ).items():
                     factors[part] = usual_scale * times.measured_s / times.expected_s

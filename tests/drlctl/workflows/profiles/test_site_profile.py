@@ -96,6 +96,20 @@ def test_requests_correct_a_speed_by_less_than_nodes_report_and_a_stall_does_not
     )
 
 
+def test_slow_encoding_does_not_slow_the_model_on_a_device_that_never_ran_it(
+    digits_model: Path,
+) -> None:
+    reference = build_reference_profile(digits_model, ["jpeg75"])
+    scenario = load_scenario("local", settings=['codecs=["jpeg75"]', 'lossy.always=["all"]'])
+    decision = replace(reference.list_tier_decisions("fp32")[1], codec="jpeg75")
+    request = record_on_edge()
+    ended = replace(request.ended, decision=decision, busy_s=(0.3, 0.062, 0.0))
+    profile = fit_to_requests(reference, scenario, [replace(request, ended=ended)] * 12)
+    assert profile.speeds is not None
+    assert profile.speeds[0].decoding > 5
+    assert profile.speeds[0].get_slowdown("fp32") == pytest.approx(20)
+
+
 @pytest.mark.parametrize("compute_s", [0.0, 1e9])
 def test_absurd_times_give_a_profile_that_can_be_read(compute_s: float) -> None:
     profile = fit_to_requests(REFERENCE, LOCAL, [record_on_edge(compute_s)] * 12)
