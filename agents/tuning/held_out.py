@@ -34,6 +34,8 @@ FIRST_SEED = 900_000
 
 Training may draw the same seeds from all 32-bit numbers, but this is unlikely and harmless.
 """
+TIE = 0.0005
+"""A smaller relative difference is shown as 0.0%, and counts as none."""
 
 
 class HeldOut:
@@ -159,12 +161,13 @@ class HeldOut:
 def is_clearly_less(costs: NDArray[np.float64], others: NDArray[np.float64]) -> bool:
     """Whether `costs` are significantly less than the costs `others` of the same episodes.
 
-    The mean difference must exceed two standard errors.
+    The mean difference must exceed two standard errors, and must not round to 0.0%.
     """
     savings = others - costs
     if len(savings) <= 1:
         return False
-    return bool(savings.mean() > 2 * savings.std(ddof=1) / np.sqrt(len(savings)))
+    sampling_error = 2 * savings.std(ddof=1) / np.sqrt(len(savings))
+    return bool(savings.mean() > max(sampling_error, TIE * abs(others.mean())))
 
 
 def evaluate_fixed_taus(held_out: HeldOut) -> dict[int, float]:

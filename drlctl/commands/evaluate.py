@@ -213,7 +213,8 @@ def command(
     With --site, the released policy or --bundle is compared with the baselines on the site's
     recorded traffic. Unless you give --simulated, it then runs on the site's devices, as do the
     best baseline, the ways to serve without drlctl, and each --policy. The site keeps serving
-    meanwhile.
+    meanwhile. If the simulation does not reproduce the recorded traffic, there is no verdict, and
+    the exit code is 1.
     """
     if report is not None:
         _show_again(report, find_given_options(context), wide=wide, as_json=as_json)
@@ -327,28 +328,33 @@ def _check_site_options(options: _Options, *, has_several: bool) -> None:
 def _compare_on_site(site_folder: str, options: _Options) -> NoReturn:
     """Compare the policies in the simulator of a site, and without --simulated on its machines.
 
-    Exits with code 1 if an episode has failed.
+    Exits with code 1 if an episode has failed, or the simulation does not reproduce the recording.
     """
+    from drlctl.runtime.profiling.reproduction import forbids_verdict
     from drlctl.workflows.comparison.evaluation import override_evaluation
     from drlctl.workflows.comparison.on_site import (
         choose_seeds,
-        count_requests,
         evaluate_site,
         plan_comparison,
         simulate_site,
     )
 
     site = measure_site(
-        site_folder, options.model, options.settings, only_connected=not options.simulated
+        site_folder,
+        options.model,
+        options.settings,
+        only_connected=not options.simulated,
+        own_policies=options.policies,
     )
     seeds = parse_seeds(options.seeds) or choose_seeds(site)
-    num_requests = options.requests or count_requests(site)
+    num_requests = options.requests or site.scenario_for_verdicts.evaluation.num_requests
     scenario = override_evaluation(site.pair.scenario, seeds, num_requests)
     site = site._replace(pair=site.pair._replace(scenario=scenario))
 
     with ProgressLine() as progress:
-        progress("tuning the heuristics", 0.0)
-        plan = plan_comparison(site, options.first_bundle, options.policies, options.reference)
+        plan = plan_comparison(
+            site, options.first_bundle, options.policies, options.reference, progress
+        )
         num_episodes = options.episodes or scenario.scale_episodes(NUM_SITE_EPISODES)
         evaluate_on_machines = partial(evaluate_site, num_requests=options.requests)
         run = simulate_site if options.simulated else evaluate_on_machines
@@ -363,7 +369,7 @@ def _compare_on_site(site_folder: str, options: _Options) -> NoReturn:
 
     show_run(folder, wide=options.wide, as_json=options.as_json)
     _show_taus(plan, folder, options)
-    raise typer.Exit(1 if summary.failures else 0)
+    raise typer.Exit(1 if summary.failures or forbids_verdict(summary.reproduction) else 0)
 
 
 def _compare_live(scenario: Scenario, options: _Options) -> NoReturn:

@@ -257,7 +257,11 @@ def _make_policy_specs(policy: str, site: Path, folders: list[Path]) -> dict[str
     if policy not in TUNED_NAMES:
         return policy_specs
 
-    from drlctl.workflows.training.measured_site import tune_heuristic
+    from drlctl.commands.site_scenario import measure_site
+    from drlctl.workflows.training.site_offer import tune_heuristic
 
     note(f"tuning {policy} in a simulation of the site")
-    return {model: tune_heuristic(policy, site, model) for model in policy_specs}
+    return {
+        model: tune_heuristic(policy, measure_site(str(site), model, None))
+        for model in policy_specs
+    }

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from drlctl.console.output import note, show
+from drlctl.console.output import ProgressLine, note, show
 
 if TYPE_CHECKING:
     from drlctl.experiments.results.runs import RunFolder
@@ -19,7 +19,8 @@ def show_run(folder: RunFolder, *, wide: bool, as_json: bool, quiet: bool = Fals
     from drlctl.runtime.host.extras import is_installed, make_extra_error
 
     has_page = is_installed("report")
-    value, report = write_report(folder, html=has_page)
+    with ProgressLine("writing the report") as progress:
+        value, report = write_report(folder, html=has_page, progress=progress)
     if not quiet:
         show(value, report, wide=wide, as_json=as_json)
     if has_page:

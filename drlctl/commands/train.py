@@ -122,13 +122,15 @@ def command(
 
     With --site, it trains for MODEL, or else the site's first model, and saves the simulated site
     as OUT/scenario.toml. It offers only a policy that beats the one in use, if it can simulate
-    that one. With --release, the exit code is 1 if the canary withdraws the policy.
+    that one. The exit code is 1 if the simulation does not reproduce the site's recorded requests,
+    and with --release also if the canary withdraws the policy.
 
     If `drlctl fit` trains or has trained that model on the site, the policy also learns tau. For
     that, the devices first try the job with each tau for up to `job.record_s`.
     """
     from drlctl.agents.training.configs import build_config
     from drlctl.envs.scenario import load_scenario
+    from drlctl.workflows.training.site_check import require_reproduction
 
     settings = [*(settings or ()), *list_goal_settings(slo, degrade=degrade)]
     _check_options(profile, settings, site=site, resume=resume, release=release)
@@ -136,6 +138,7 @@ def command(
     model, scenario = given.model, given.scenario
     if site:
         measured_site = measure_site(scenario, model, settings)
+        require_reproduction(measured_site, "nothing is trained or released")
         chosen = measured_site.pair.scenario
     else:
         measured_site = None
@@ -257,7 +260,11 @@ def _conclude(
     if not as_json:
         _print_results(best, results, fine_tune=training.fine_tune)
 
-    is_offered = site is None or may_offer(site, Path(best.bundle))
+    if (reproduction := training.profile.reproduction) and reproduction.has_failed:
+        note(f"these costs say nothing about the site, because {reproduction.describe()}")
+
+    with ProgressLine() as progress:
+        is_offered = site is None or may_offer(site, Path(best.bundle), progress)
     if site is not None and release and is_offered:
         _release(site.folder, best, as_json=as_json)
     elif as_json:

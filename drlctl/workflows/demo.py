@@ -34,12 +34,13 @@ from drlctl.envs.stress_episode import write_stress_episode
 from drlctl.experiments.results.runs import RunFolder, create_run
 from drlctl.experiments.running.evaluate import adapt_for_evaluation
 from drlctl.experiments.studies.policies.comparison import compare
+from drlctl.experiments.studies.policies.episodes import write_episodes
 from drlctl.experiments.studies.policies.simulated import FIRST_SEED, choose_simulator
 from drlctl.experiments.studies.policies.summarise import summarise
 from drlctl.experiments.studies.policies.summary import Summary, select_heuristics
 from drlctl.experiments.studies.reports import write_report
 from drlctl.runtime.host.imports import import_for_good
-from drlctl.runtime.host.progress import Progress
+from drlctl.runtime.host.progress import Progress, scale_progress
 from drlctl.runtime.models.build import ensure_model
 from drlctl.runtime.profiling.profile import Profile, save_profile
 from drlctl.runtime.storage.files import write_json
@@ -203,6 +204,7 @@ def run_demo(
         simulator, results = simulate_part(part, steps.report)
         summary = summarise(folder.load_info(), scenario, results, simulator=simulator)
         write_json(folder.summary, summary)
+        write_episodes(folder.episodes, results, {LEARNED: [seed]})
 
     baseline = select_heuristics(summary.policies, LEARNED)[0]
     with steps.step(
@@ -212,7 +214,7 @@ def run_demo(
         live = _run_live(scenario, profile, bundle, baseline, folder=folder, progress=steps.report)
 
     with steps.step("report", "write the report"):
-        write_report(folder)
+        write_report(folder, progress=steps.report)
     return DemoResult(
         run=str(folder.path),
         report=str(folder.report),
@@ -309,5 +311,7 @@ def _run_live(
     scenario = replace(scenario, evaluation=replace(scenario.evaluation, max_repeats=max_repeats))
     run.save_scenario(scenario)
     names = [baseline, *list_rivals(scenario, profile)]
-    with open_live_matchup(scenario, profile, names, bundle) as matchup:
-        return compare(matchup, run, progress)
+    with open_live_matchup(
+        scenario, profile, names, bundle, scale_progress(progress, 0.0, 0.1)
+    ) as matchup:
+        return compare(matchup, run, scale_progress(progress, 0.1, 1.0))

@@ -23,6 +23,7 @@ from drlctl.envs.simulation.supported import choose_training_steps
 from drlctl.experiments.results.runs import RunFolder
 from drlctl.runtime.errors import InvalidInput
 from drlctl.runtime.host.progress import Progress
+from drlctl.runtime.profiling.reproduction import forbids_verdict
 from drlctl.workflows.comparison.on_site import SiteComparison
 from drlctl.workflows.comparison.policies import LEARNED
 from drlctl.workflows.comparison.simulation import evaluate_simulated
@@ -90,12 +91,12 @@ def compare_taus(
 
     The results go into a subfolder of the run.
 
-    None if it decides no tau.
+    None if it decides no tau, or if the site's simulation has failed its check.
     """
     bundle = load_bundle(plan.bundle)
     job = bundle.manifest.cost_model.job
     site = plan.site
-    if job is None:
+    if job is None or forbids_verdict(site.pair.profile.reproduction):
         return None
     config = replace(site.job, taus=job.taus)
     pair = _find_scenario(site, site.pair, config, progress, may_measure=False)

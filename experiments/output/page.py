@@ -11,8 +11,6 @@ from html import escape
 from itertools import groupby
 from pathlib import Path
 
-from msgspec.structs import replace
-
 from drlctl.experiments.output.report import (
     Block,
     Cell,
@@ -22,8 +20,11 @@ from drlctl.experiments.output.report import (
     Report,
     Section,
     Sheet,
+    Source,
     Text,
 )
+from drlctl.experiments.output.table_layout import SCREENS, Screen, divide_columns, measure_wrapped
+from drlctl.runtime.host.progress import Progress, divide_progress, ignore_progress
 from drlctl.runtime.host.safe_text import make_printable
 from drlctl.runtime.storage.files import write_atomically
 
@@ -48,30 +49,33 @@ li { margin: .2rem 0; }
 .soft, figcaption, small { color: var(--soft); font-size: .9rem; }
 .headline { font-size: 1.15rem; font-weight: 600; border-left: .3rem solid var(--ink);\
  padding: .5rem 0 .5rem .9rem; margin: 1.2rem 0; }
-.columns { display: grid; grid-template-columns: repeat(auto-fit, minmax(min(28rem, 100%), 1fr));\
+.columns { display: grid; grid-template-columns: repeat(auto-fit, minmax(min(22rem, 100%), 1fr));\
  gap: 1.2rem; }
 .note { background: var(--panel); border-left: .3rem solid var(--soft); padding: .6rem 1rem;\
  margin: 1rem 0; font-size: .94rem; }
-.scroll { overflow-x: auto; margin: .6rem 0; }
+.table { margin-top: 1rem; }
+.source { display: inline-block; padding: 0 .45rem; border: 1px dashed var(--soft);\
+ border-radius: .3rem; color: var(--soft); font-size: .75rem; font-weight: 600;\
+ text-transform: uppercase; vertical-align: .1em; }
+.source.live { border: 1px solid var(--good); color: var(--good); }
+.scroll { overflow-x: auto; margin: .2rem 0 .8rem; }
 table { border-collapse: collapse; font-size: .86rem; font-variant-numeric: tabular-nums;\
  min-width: 100%; }
-th, td { padding: .38rem .5rem; text-align: right; white-space: nowrap;\
+th, td { box-sizing: content-box; padding: .38rem .7ch; text-align: right;\
  border-bottom: 1px solid var(--line);
   vertical-align: top; }
-th:first-child, td:first-child, .text { text-align: left; }
-td.prose { white-space: normal; min-width: 14rem; }
-thead th { border-bottom: 2px solid var(--soft); font-weight: 600; vertical-align: bottom;\
- white-space: normal; }
-th:first-child, td:first-child { position: sticky; left: 0; background: var(--paper); }
-tr.learned, tr.learned td:first-child { background: var(--mark); }\
+.text { text-align: left; } .laptop .text:not(:first-child) { padding-left: 3ch; }
+td.text { overflow-wrap: anywhere; }
+thead th { border-bottom: 2px solid var(--soft); font-weight: 600; vertical-align: bottom; }
+tr.learned { background: var(--mark); }\
  tr.learned td:first-child { font-weight: 700; }
 b.best { text-decoration: underline; text-decoration-color: var(--good);\
  text-underline-offset: .2em; }
 td small { display: block; font-size: .92em; }
 .swatch { display: inline-block; width: .75rem; height: .75rem; border-radius: .15rem;\
- margin-right: .5rem; }
-figure { margin: .6rem 0 0; min-width: 0; max-width: 62rem; }
-.columns figure { max-width: 34rem; }
+ margin-right: .3rem; }
+figure { margin: 1.2rem 0 0; min-width: 0; max-width: 54rem; }
+.columns figure { max-width: 28rem; }
 figure img { display: block; width: 100%; height: auto; margin: 0 0 .3rem; border-radius: .3rem; }
 pre, code { font-family: ui-monospace, "DejaVu Sans Mono", Consolas, monospace; font-size: .86rem; }
 pre { background: var(--panel); border: 1px solid var(--line); border-radius: .4rem;\
@@ -80,26 +84,38 @@ pre { background: var(--panel); border: 1px solid var(--line); border-radius: .4
 dl { display: grid; grid-template-columns: max-content 1fr; gap: .15rem 1rem; font-size: .92rem;\
  margin: .6rem 0; }
 dt { color: var(--soft); } dd { margin: 0; overflow-wrap: anywhere; }
+.phone, .tablet { display: none; }
+@media screen and (max-width: 69.99rem) { .laptop { display: none; } .tablet { display: block; } }
+@media screen and (max-width: 43.99rem) { .tablet { display: none; } .phone { display: block; }
+  main { padding: 1rem .75rem 3rem; } h1 { font-size: 1.35rem; } table { font-size: .8rem; }
+  dl { display: block; } dd { margin-bottom: .4rem; } }
 @media print { body { font-size: 11pt; } main { max-width: none; padding: 0; }\
  figure, tr { break-inside: avoid; }
-  h2 { break-after: avoid; } .scroll { overflow: visible; } table { font-size: 7.5pt; }\
+  h2 { break-after: avoid; } .scroll { overflow: visible; } table { font-size: 7pt; }\
  th, td { padding: .2rem .3rem; }
   .swatch, tr.learned { print-color-adjust: exact; } }
 """
-MAX_COLUMNS = 13
-"""More columns of numbers do not fit the page."""
+_PHONE = "(max-width: 43.99rem)"
+_NARROW = "/narrow"
+"""Follows a plot's name in the key of its image for a phone."""
 _POLICY = "default-src 'none'; img-src data:; style-src 'unsafe-inline'"
 
 
-def write_page(report: Report, path: Path, plots: Path) -> None:
+def write_page(
+    report: Report, path: Path, plots: Path, progress: Progress = ignore_progress
+) -> None:
     """Write the page, and its figures into the folder `plots`.
 
     Raises OSError, and MissingExtra without matplotlib.
     """
-    from drlctl.experiments.output.style import write_figure
+    from drlctl.experiments.output.style import render_narrow, write_figure
 
+    images = {}
     figures = [block for block in report.blocks if isinstance(block, Plot)]
-    images = {plot.name: write_figure(plots / plot.name, plot.draw) for plot in figures}
+    for plot, part in divide_progress(progress, figures):
+        part(f"drawing the plot {plot.name}", 0.0)
+        images[plot.name] = write_figure(plots / plot.name, plot.draw, plot.source)
+        images[plot.name + _NARROW] = render_narrow(plot)
     write_atomically(path, as_html(report, images).encode())
 
 
@@ -131,7 +147,7 @@ def _render_section(section: Section, images: Mapping[str, bytes]) -> str:
 
 def _is_narrow(block: Block) -> bool:
     """Whether a block may share its row with other narrow blocks."""
-    return isinstance(block, Plot) and not block.is_wide
+    return isinstance(block, Plot) and block.draw_narrow is None
 
 
 def _render_block(block: Block, images: Mapping[str, bytes]) -> str:
@@ -145,7 +161,7 @@ def _render_block(block: Block, images: Mapping[str, bytes]) -> str:
             return _render_table(block)
         case Plot(name=name):
             if images.get(name):
-                return _render_figure(block, images[name])
+                return _render_figure(block, images)
             return ""
         case Sheet():
             return ""
@@ -162,39 +178,48 @@ def _render_text(text: Text) -> str:
     return f'<div class="note">{_render_tag("h3", text.title)}{items}</div>'
 
 
-def _render_figure(plot: Plot, png: bytes) -> str:
-    description = _escape_text(f"{plot.title}. {plot.caption}")
-    image = f'<img src="data:image/png;base64,{b64encode(png).decode()}" alt="{description}">'
-    title = _render_tag("h3", plot.title)
+def _render_figure(plot: Plot, images: Mapping[str, bytes]) -> str:
+    description = _escape_text(f"{plot.title}, {plot.source}. {plot.caption}")
+    image = f'<img src="{_embed(images[plot.name])}" alt="{description}">'
+    if narrow := images.get(plot.name + _NARROW):
+        image = f'<picture><source media="{_PHONE}" srcset="{_embed(narrow)}">{image}</picture>'
+    title = f"<h3>{_escape_text(plot.title)} {_render_source(plot.source)}</h3>"
     caption = _render_tag("figcaption", plot.caption)
     return f"<figure>{title}{image}{caption}</figure>\n"
 
 
+def _embed(png: bytes) -> str:
+    return f"data:image/png;base64,{b64encode(png).decode()}"
+
+
+def _render_source(source: Source | None) -> str:
+    if source is None:
+        return ""
+    return _render_tag("span", source, "source live" if source == "live" else "source")
+
+
 def _render_table(grid: Grid) -> str:
-    """A table that scrolls sideways on narrow screens.
+    """The table for each kind of screen, in as many parts as it needs there."""
+    html = ""
+    for screen in SCREENS:
+        parts = (_render_part(grid, columns, screen) for columns in divide_columns(grid, screen))
+        html += f'<div class="{screen.name}">{"".join(parts)}</div>'
+    return f'<div class="table">{_render_source(grid.source)}{html}</div>'
 
-    One with too many columns is halved, and both halves have its first column.
-    """
-    if len(grid.header) > MAX_COLUMNS:
-        middle = len(grid.header) // 2 + 1
-        halves = (slice(1, middle), slice(middle, None))
-        return "".join(_render_table(_select_columns(grid, half)) for half in halves)
 
-    kinds = [
-        "text prose" if title and title == grid.prose else "" if grid.is_numeric(index) else "text"
-        for index, title in enumerate(grid.header)
-    ]
-    head = "".join(
-        f'<th scope="col"{_format_class(kind)}>{_escape_text(title)}</th>'
-        for title, kind in zip(grid.header, kinds, strict=True)
-    )
+def _render_part(grid: Grid, columns: range, screen: Screen) -> str:
+    """A table of the first column and these others."""
+    kinds = {index: "" if grid.is_numeric(index) else "text" for index in (0, *columns)}
+    head = ""
+    for index, kind in kinds.items():
+        width = f' style="min-width:{measure_wrapped(grid, index, screen)}ch"'
+        title = _escape_text(grid.header[index])
+        head += f'<th scope="col"{_format_class(kind)}{width}>{title}</th>'
+
     body = ""
-    for index, row in enumerate(grid.rows):
-        cells = "".join(
-            _render_cell(Cell(cell) if isinstance(cell, str) else cell, kind)
-            for cell, kind in zip(row, kinds, strict=True)
-        )
-        body += f"<tr{_format_class('learned' if index == grid.emphasised else '')}>{cells}</tr>\n"
+    for number, row in enumerate(grid.rows):
+        cells = "".join(_render_cell(row[index], kind) for index, kind in kinds.items())
+        body += f"<tr{_format_class('learned' if number == grid.emphasised else '')}>{cells}</tr>\n"
 
     return (
         f'<div class="scroll"><table>\n<thead><tr>{head}</tr></thead>\n<tbody>\n{body}</tbody>\n'
@@ -202,16 +227,8 @@ def _render_table(grid: Grid) -> str:
     )
 
 
-def _select_columns(grid: Grid, columns: slice) -> Grid:
-    """The table with only its first column and these others."""
-    return replace(
-        grid,
-        header=(grid.header[0], *grid.header[columns]),
-        rows=tuple((row[0], *row[columns]) for row in grid.rows),
-    )
-
-
-def _render_cell(cell: Cell, kind: str) -> str:
+def _render_cell(content: str | Cell, kind: str) -> str:
+    cell = Cell(content) if isinstance(content, str) else content
     if cell.colour:
         swatch = f'<span class="swatch" style="background:{_escape_text(cell.colour)}"></span>'
     else:

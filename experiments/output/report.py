@@ -14,6 +14,9 @@ import msgspec
 if TYPE_CHECKING:
     from matplotlib.figure import Figure
 
+Source = Literal["live", "simulated", "live and simulated", "live and modelled"]
+"""The origin of the numbers in a table or figure, which the page and the files show as a label."""
+
 
 class Text(msgspec.Struct, frozen=True):
     """Lines of text. Without lines, nothing is shown."""
@@ -57,6 +60,8 @@ class Grid(msgspec.Struct, frozen=True, kw_only=True):
     """Title of a column of free text, which is wrapped between words."""
     name: str = ""
     """A grid with a name is also written as NAME.tex."""
+    source: Source | None = None
+    """None for a table that is not part of a run's report."""
 
     def get_column(self, index: int) -> list[str]:
         """The texts of a column."""
@@ -83,8 +88,9 @@ class Plot(msgspec.Struct, frozen=True, kw_only=True):
     caption: str
     draw: Callable[[], Figure | None]
     """Returns None if there is nothing to show. Only this call may need matplotlib."""
-    is_wide: bool = False
-    """Whether it takes the whole width of the page."""
+    source: Source
+    draw_narrow: Callable[[], Figure | None] | None = None
+    """Only for a figure that takes the whole width of the page: its form for a phone."""
 
 
 Block = Text | Facts | Grid | Sheet | Plot

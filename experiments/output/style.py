@@ -8,6 +8,7 @@ from pathlib import Path
 from typing import Any
 
 from drlctl.experiments.output.palette import GRID, INK, PAPER, SOFT
+from drlctl.experiments.output.report import Plot, Source
 from drlctl.runtime.host.extras import make_extra_error
 from drlctl.runtime.storage.files import write_atomically
 
@@ -25,11 +26,13 @@ except ImportError as exc:
 __all__ = [
     "COLUMN_INCHES",
     "PAGE_INCHES",
+    "PHONE_INCHES",
     "Axes",
     "Figure",
     "Patch",
     "add_legend_below",
     "label_log_axis",
+    "render_narrow",
     "write_figure",
 ]
 
@@ -37,6 +40,8 @@ COLUMN_INCHES = 3.5
 """One column of a two-column paper (IEEE)."""
 PAGE_INCHES = 7.16
 """Both columns."""
+PHONE_INCHES = 3.9
+"""The width at which the text of a wide figure stays legible on a phone."""
 PNG_DOTS_PER_INCH = 300
 _METADATA: dict[str, dict[str, None]] = {
     "png": {"Software": None},
@@ -82,17 +87,40 @@ _SETTINGS: dict[Any, Any] = {
 }
 
 
-def write_figure(stem: Path, draw: Callable[[], Figure | None]) -> bytes:
+def write_figure(
+    stem: Path, draw: Callable[[], Figure | None], source: Source | None = None
+) -> bytes:
     """Draw a figure and write it as `stem`.png, .pdf and .svg, with embedded fonts.
 
     Returns the PNG.
 
     Returns empty bytes and writes no file if `draw` returns None. Raises OSError.
     """
+    files = _render(draw, source, list(_METADATA))
+    for kind, content in files.items():
+        write_atomically(stem.with_name(f"{stem.name}.{kind}"), content)
+    return files.get("png", b"")
+
+
+def render_narrow(plot: Plot) -> bytes:
+    """The PNG of a wide figure for a phone; empty if there is none."""
+    if plot.draw_narrow is None:
+        return b""
+    return _render(plot.draw_narrow, plot.source, ["png"]).get("png", b"")
+
+
+def _render(
+    draw: Callable[[], Figure | None], source: Source | None, kinds: Sequence[str]
+) -> dict[str, bytes]:
+    """Kind of file -> its content. The figure names its source, also outside of the page."""
     with rc_context(_SETTINGS):
         figure = draw()
         if figure is None:
-            return b""
+            return {}
+        if source is not None:
+            title = f"{source.upper()}\n{figure.get_suptitle()}".strip()
+            figure.suptitle(title, x=0.01, horizontalalignment="left", fontsize=7)
+
         engine = figure.get_layout_engine()
         if engine is not None:  # lay out once, not for every file again
             engine.execute(figure)
@@ -100,11 +128,7 @@ def write_figure(stem: Path, draw: Callable[[], Figure | None]) -> bytes:
             # The solver's last digits vary, and the ids in an SVG depend on them.
             for axes in figure.axes:
                 axes.set_position(Bbox(axes.get_position(original=True).get_points().round(6)))
-        files = {kind: _encode(figure, kind) for kind in _METADATA}
-
-    for kind, content in files.items():
-        write_atomically(stem.with_name(f"{stem.name}.{kind}"), content)
-    return files["png"]
+        return {kind: _encode(figure, kind) for kind in kinds}
 
 
 def label_log_axis(axis: Axis) -> None:

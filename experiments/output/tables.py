@@ -64,7 +64,7 @@ def as_csv(rows: Iterable[Mapping[str, Any]]) -> str:
 
 
 def as_latex(grid: Grid) -> str:
-    """A `tabular` that needs no package."""
+    """A `tabular` that needs no package, after a comment with its source."""
     lines = [
         " & ".join(_escape_latex(str(cell)) for cell in row) + r" \\"
         for row in (grid.header, *grid.rows)
@@ -72,6 +72,7 @@ def as_latex(grid: Grid) -> str:
     columns = "l" + "r" * (len(grid.header) - 1)
     return "\n".join(
         [
+            *([f"% {grid.source.upper()}"] if grid.source else []),
             rf"\begin{{tabular}}{{{columns}}}",
             r"\hline",
             lines[0],

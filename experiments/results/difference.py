@@ -15,6 +15,8 @@ from drlctl.experiments.results.stats import Estimate, estimate_mean, estimate_s
 USELESS = 100
 """The interval of a cost ratio is uninformative if its limits differ by more than this factor."""
 TOO_FEW = "too few seeds"
+DECIMALS = 3
+"""A difference is written and judged with this precision: 0.001, or 0.1%."""
 ALMOST_0 = 1e-12
 """Least ratio of two costs. The lower limit of a very long interval may be rounded to 0."""
 
@@ -34,10 +36,13 @@ class Difference(msgspec.Struct, frozen=True, kw_only=True):
 
     @property
     def verdict(self) -> Literal["cheaper", "dearer", "unclear"]:
-        """Whether the policy is cheaper than the reference; unclear if the interval contains 0."""
-        if self._shown.high < 0:
+        """Whether the policy is cheaper than the reference.
+
+        It is unclear if the interval contains 0 as it is written, so a difference of 0.0% is a tie.
+        """
+        if round(self._shown.high, DECIMALS) < 0:
             return "cheaper"
-        if self._shown.low > 0:
+        if round(self._shown.low, DECIMALS) > 0:
             return "dearer"
         return "unclear"
 
@@ -78,9 +83,10 @@ class Difference(msgspec.Struct, frozen=True, kw_only=True):
         return self.relative or self.absolute
 
     def _write(self, value: float) -> str:
+        sign = "+" if round(value, DECIMALS) else "z"
         if self.relative is None:
-            return f"{value:+.3f}"
-        return f"{value:+.1%}"
+            return f"{value:{sign}.{DECIMALS}f}"
+        return f"{value:{sign}.{DECIMALS - 2}%}"
 
 
 def compute_difference(arm: Results, reference: Results, column: str = "cost") -> Difference | None:

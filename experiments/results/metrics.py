@@ -420,6 +420,8 @@ def make_metrics_legend(place: Place) -> list[tuple[str, str]]:
 
 def describe_saving(saved_fraction: float, whole: str) -> str:
     """`saves 12.0% of the time`, or `adds 3.0% to the time` if nothing is saved."""
-    if saved_fraction >= 0:
+    if round(saved_fraction, 3) == 0:
+        return f"ties with {whole}"
+    if saved_fraction > 0:
         return f"saves {saved_fraction:.1%} of {whole}"
     return f"adds {-saved_fraction:.1%} to {whole}"

@@ -42,6 +42,7 @@ from drlctl.runtime.errors import InvalidInput
 from drlctl.runtime.host.passwords import hide_in_argument
 from drlctl.runtime.host.software import find_version
 from drlctl.runtime.models.registry import is_unlabelled
+from drlctl.runtime.profiling.reproduction import Reproduction
 from drlctl.runtime.storage.files import hold_lock, read_json, write_atomically, write_json
 
 _NAME = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,99}")
@@ -86,6 +87,8 @@ class RunInfo(msgspec.Struct, frozen=True, kw_only=True):
     """Sentences about the site whose policy is evaluated; empty without one."""
     is_unlabelled: bool = False
     """Whether the full model's predictions stand in for labels."""
+    reproduction: Reproduction | None = None
+    """For a site, its simulation against its recording."""
 
 
 class RunFolder:
@@ -140,6 +143,7 @@ def create_run(
     name: str | None = None,
     now: datetime | None = None,
     nodes: Sequence[str] = (),
+    reproduction: Reproduction | None = None,
 ) -> RunFolder:
     """Create a run folder below `root` with run.json and scenario.toml.
 
@@ -165,6 +169,7 @@ def create_run(
         learned=learned,
         reference=reference,
         nodes=tuple(nodes),
+        reproduction=reproduction,
         is_unlabelled=isinstance(scenario, Scenario) and is_unlabelled(scenario.model),
     )
     write_json(folder.info, info)

@@ -71,8 +71,8 @@ def estimate_mean(
     `series` has one float array [R_s] per seed. A single seed counts as two, its first and its
     second half.
     `trainings`: for each policy that was trained several times, the mean of each training seed.
-    `is_cost`: keep the interval above zero. Do not set it for a difference, even if no value of the
-    sample is negative.
+    `is_cost`: keep the interval above zero, unless an episode's mean is below it. Do not set it
+    for a difference, even if no value of the sample is negative.
     Raises InvalidInput if there are no values, or some are not finite.
     """
     series = [np.asarray(values, dtype=np.float64) for values in series if len(values)]
@@ -91,7 +91,7 @@ def estimate_mean(
         SKEWNESS,
         [means - means.mean() for means in trainings],
     )
-    if is_cost and mean > 0 and min(values.min() for values in series) >= 0:
+    if is_cost and mean > 0 and sums.min() >= 0:
         factor = math.exp(half / mean)
         return Estimate(mean=mean, low=mean / factor, high=mean * factor)
     return Estimate(mean=mean, low=mean - half, high=mean + half)

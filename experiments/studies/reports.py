@@ -18,12 +18,15 @@ from drlctl.experiments.studies.techniques.effects import EFFECTS_NAME, Effect
 from drlctl.experiments.studies.techniques.report import make_technique_report
 from drlctl.experiments.studies.video.report import VIDEO_NAME, VideoRun, make_video_report
 from drlctl.runtime.errors import InvalidInput
+from drlctl.runtime.host.progress import Progress, ignore_progress
 from drlctl.runtime.storage.files import read_json
 
 WHAT = "the results of a study"
 
 
-def write_report(folder: RunFolder, *, html: bool = True) -> tuple[object, Report]:
+def write_report(
+    folder: RunFolder, *, html: bool = True, progress: Progress = ignore_progress
+) -> tuple[object, Report]:
     """Write tables/ of a run, and with `html` also report.html and plots/.
 
     Returns the value that `--json` prints, and the report.
@@ -34,7 +37,7 @@ def write_report(folder: RunFolder, *, html: bool = True) -> tuple[object, Repor
     value, report = _read_report(folder, html=html)
     write_tables(report, folder.tables)
     if html:
-        write_page(report, folder.report, folder.plots)
+        write_page(report, folder.report, folder.plots, progress)
     return value, report
 
 

@@ -28,6 +28,7 @@ from drlctl.runtime.host.steal import is_disturbed
 from drlctl.runtime.inference.providers import CPU
 from drlctl.runtime.messages import TIERS, Decision, Outcome, Speed, Tier
 from drlctl.runtime.messages.common import Positive
+from drlctl.runtime.profiling.reproduction import Reproduction
 from drlctl.runtime.storage.files import read_json, write_json
 from drlctl.runtime.storage.newer_data import describe_newer_file
 from drlctl.runtime.training.profile.job_profile import JobProfile
@@ -404,6 +405,8 @@ class Profile(msgspec.Struct, frozen=True, kw_only=True):
     evidence: dict[str, Evidence] | None = None
     """A copy of `Manifest.evidence`."""
     speed_trace: SpeedTrace = SpeedTrace()
+    reproduction: Reproduction | None = None
+    """For a site, its simulation against its recording; None if that was not checked."""
 
     def scale_times(self, factors: Factors) -> Profile:
         """Return a copy with all computation times of each tier multiplied by the tier's factor.

@@ -56,7 +56,11 @@ def grid(played: PlayedExperiment, file_name: str = "") -> Grid:
         for row in played.rows
     ]
     return Grid(
-        name=file_name, header=(played.name, *header, "runs"), rows=tuple(rows), prose="runs"
+        name=file_name,
+        header=(played.name, *header, "runs"),
+        rows=tuple(rows),
+        prose="runs",
+        source="simulated",
     )
 
 

@@ -333,13 +333,16 @@ class DrlctlSystem:
     def start_server(self, name: str, situation: Situation) -> None:
         self._machines.start(name, sys.executable, "-m", "drlctl", "init")
 
-    def run(self, *arguments: object) -> str:
-        """Run a command on the first server, and return what it prints."""
+    def run(self, *arguments: object, may_refuse: bool = False) -> str:
+        """Run a command on the first server, and return what it prints.
+
+        `may_refuse`: accept the exit code of a simulation that does not reproduce the recording.
+        """
         process = self._machines.start(
             "first", sys.executable, "-m", "drlctl", *arguments, is_read=True
         )
         printed = process.communicate()[0].decode()
-        if process.returncode:
+        if process.returncode and not (may_refuse and process.returncode == 1):
             sys.exit(
                 f"error: drlctl {arguments[0]} has failed; see {self._machines.work}/first.log"
             )
@@ -387,13 +390,14 @@ class DrlctlSystem:
                 "--episodes",
                 30,
                 "--json",
+                may_refuse=True,
             )
         )
         return 100 * (1 - float(summary["policies"]["learned"]["miss_fraction"]))
 
     def train(self) -> None:
         """Train for the requests so far, and release the policy if the command offers it."""
-        printed = self.run("train", "--site", "--overwrite")
+        printed = self.run("train", "--site", "--overwrite", may_refuse=True)
         print(printed, file=sys.stderr)
         if "next: drlctl release" in printed:
             self.run("release", "--bundle", "runs/train/bundle", "--no-canary")

@@ -19,7 +19,7 @@ from drlctl.experiments.studies.policies.comparison import compare
 from drlctl.experiments.studies.policies.gains import PRETRAINED
 from drlctl.experiments.studies.policies.summary import Summary
 from drlctl.runtime.errors import InvalidProfile
-from drlctl.runtime.host.progress import Progress
+from drlctl.runtime.host.progress import Progress, scale_progress
 from drlctl.runtime.profiling.profile import Profile, save_profile
 from drlctl.workflows.comparison.matchup import open_live_matchup
 from drlctl.workflows.comparison.policies import (
@@ -98,9 +98,10 @@ def evaluate_live(
     if not names and scenario.job:
         names = BESIDE_A_JOB
     elif not names:
-        names = [learned or PRETRAINED, *list_rivals(evaluated, profile), *BY_DEFAULT]
+        names = [learned or PRETRAINED, *list_rivals(evaluated, profile, progress), *BY_DEFAULT]
     against = choose_reference([*names, learned] if learned else names, reference, [LEARNED])
-    with open_live_matchup(evaluated, profile, names, bundle) as matchup:
+    preparing = scale_progress(progress, 0.0, 0.1)
+    with open_live_matchup(evaluated, profile, names, bundle, preparing) as matchup:
         folder = create_run(
             root,
             evaluated,
@@ -114,7 +115,7 @@ def evaluate_live(
             copy_learning_curve(bundle, folder)
 
         note(describe_duration(evaluated, len(matchup.policies)))
-        return folder, compare(matchup, folder, progress)
+        return folder, compare(matchup, folder, scale_progress(progress, 0.1, 1.0))
 
 
 def describe_duration(scenario: Scenario, num_policies: int) -> str:

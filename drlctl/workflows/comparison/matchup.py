@@ -40,6 +40,7 @@ from drlctl.policy.fallback import NODE_ENTRY, stage_cost_model
 from drlctl.runtime.artifacts.examples import load_sample
 from drlctl.runtime.artifacts.manifest import load_manifest
 from drlctl.runtime.errors import InvalidDecision
+from drlctl.runtime.host.progress import Progress, divide_progress, ignore_progress, scale_progress
 from drlctl.runtime.messages import Decision
 from drlctl.runtime.models.build import ensure_model
 from drlctl.runtime.profiling.profile import Profile
@@ -60,7 +61,11 @@ NUM_SLOW_CHOICE_EPISODES = 8
 
 @contextlib.contextmanager
 def open_live_matchup(
-    scenario: Scenario, profile: Profile, names: Sequence[str], bundle_path: Path | None
+    scenario: Scenario,
+    profile: Profile,
+    names: Sequence[str],
+    bundle_path: Path | None,
+    progress: Progress = ignore_progress,
 ) -> Iterator[Matchup]:
     """Make the `Matchup` of these policies, which is valid inside the `with` block.
 
@@ -75,6 +80,7 @@ def open_live_matchup(
     is reported.
     """
     profile.check_runs_live()
+    progress("preparing the model", 0.0)
     names = [*names, *([LEARNED] if bundle_path is not None and LEARNED not in names else [])]
     heuristics = find_heuristics(names, scenario, [LEARNED] if bundle_path is not None else [])
     bundle = load_bundle(bundle_path) if bundle_path is not None else None
@@ -89,9 +95,12 @@ def open_live_matchup(
 
     learned_tau = make_learned_rule(bundle, scenario) if bundle is not None else None
     action_set = choose_candidates(all_decisions, [bundle] if bundle is not None else [])
-    simulated = make_policies(heuristics, scenario, profile, all_decisions, action_set)
+    simulated = make_policies(
+        heuristics, scenario, profile, all_decisions, action_set, progress=progress
+    )
     fallback = QueuePrice(action_set)
     if bundle is not None and scenario.job is None:
+        progress("finding the best baseline in the simulator", 1.0)
         best = _find_best_heuristic(scenario, profile, simulated, fallback)
     else:
         best = None
@@ -99,7 +108,7 @@ def open_live_matchup(
     # A name may have a rule for tau after a comma. Drop the names whose heuristic `make_policies`
     # has left out.
     names = [name for name in names if name.partition(", ")[0] in (*simulated, LEARNED)]
-    tau_rules = make_tau_rules(names, scenario, profile)
+    tau_rules = make_tau_rules(names, scenario, profile, scale_progress(progress, 1.0, 1.0))
     with contextlib.ExitStack() as stack:
         cost_model_file = stack.enter_context(stage_cost_model(action_set))
         # The simulator and the live nodes get the same policies, except that a live device runs the
@@ -171,12 +180,15 @@ def make_policies(
     profile: Profile,
     all_decisions: CostModel,
     action_set: CostModel,
+    *,
+    progress: Progress,
 ) -> dict[str, Policy]:
     """Heuristics by name, without those that the scenario's privacy limit forbids."""
     factories = {**HEURISTICS, **import_policies(names)}
     rivals = Rivals(scenario, profile, all_decisions)
     policies: dict[str, Policy] = {}
-    for name in sorted(names):
+    for name, part in divide_progress(progress, sorted(names)):
+        part(f"preparing the policy {name}", 0.0)
         try:
             if name in ONE_SERVER:
                 policies[name] = _give_best_server(name, scenario, profile, all_decisions)

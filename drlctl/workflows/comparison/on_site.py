@@ -3,7 +3,7 @@
 The comparison runs in the simulator, and on the site's machines.
 
 The command first fits a scenario and a profile to the site's recorded requests
-(training/measured_site.py). Then:
+(training/measured_site.py), and checks them (training/site_check.py). Then:
 
 1. `plan_comparison` chooses the policies, and fits the bundle to the site.
 2. `simulate_site` compares all of them in that scenario. With --simulated, no live step follows.
@@ -35,7 +35,6 @@ from drlctl.experiments.studies.policies.comparison import Matchup, compare, sum
 from drlctl.experiments.studies.policies.conclusions import ENOUGH_SEEDS
 from drlctl.experiments.studies.policies.simulated import SPLIT
 from drlctl.experiments.studies.policies.summary import CLAIRVOYANT, Summary, select_heuristics
-from drlctl.runtime.config.factories import identify_code
 from drlctl.runtime.errors import InvalidInput
 from drlctl.runtime.host.progress import Progress, scale_progress
 from drlctl.runtime.storage.files import write_json
@@ -55,8 +54,7 @@ from drlctl.workflows.comparison.simulation import (
 )
 from drlctl.workflows.profiles.recorded_scenario import keep_scenario
 from drlctl.workflows.training.measured_site import MeasuredSite, read_timelines
-
-MOST_SIMULATED_REQUESTS = 1000
+from drlctl.workflows.training.site_check import find_code
 
 
 class SiteComparison(NamedTuple):
@@ -86,19 +84,12 @@ def choose_seeds(site: MeasuredSite) -> Sequence[int]:
     return range(seeds[0], seeds[0] + ENOUGH_SEEDS)
 
 
-def count_requests(site: MeasuredSite) -> int:
-    """The length of a simulated episode.
-
-    By default it covers the records twice, since empty queues at its start hide an overload.
-    """
-    num_requests = site.pair.scenario.evaluation.num_requests
-    if num_requests != EvaluationConfig().num_requests:
-        return num_requests
-    return min(MOST_SIMULATED_REQUESTS, max(num_requests, 2 * len(site.devices[0].requests)))
-
-
 def plan_comparison(
-    site: MeasuredSite, bundle: Path | None, names: Sequence[str], reference: str | None
+    site: MeasuredSite,
+    bundle: Path | None,
+    names: Sequence[str],
+    reference: str | None,
+    progress: Progress,
 ) -> SiteComparison:
     """Plan a comparison of the released policy, or of a bundle.
 
@@ -128,32 +119,28 @@ def plan_comparison(
             notices=[*site.notices, f"{LEARNED} is the pretrained policy, which the site runs"]
         )
 
-    live_names = sorted({subject, *names, *list_rivals(adapt_for_evaluation(scenario), profile)})
+    rivals = list_rivals(adapt_for_evaluation(scenario), profile, progress)
+    live_names = sorted({subject, *names, *rivals})
     all_names = sorted({*live_names, *(names or BY_DEFAULT)})
     find_heuristics(all_names, scenario, [LEARNED])  # only to raise for an unknown name
     reference = choose_reference([*all_names, CLAIRVOYANT], reference, [subject])
     fitted = site.fit_bundle(site.policy.bundle if bundle is None else load_bundle(bundle))
     save_bundle(fitted, site.scratch / "bundle")
     if "queue-price-tuned" in all_names:
+        progress("tuning queue-price-tuned", 0.0)
         tuned = add_queue_factors(scenario, profile, fitted.manifest.cost_model.decisions)
         site = site._replace(pair=ProfiledScenario(tuned, profile))
     return SiteComparison(site, site.scratch / "bundle", all_names, live_names, reference, subject)
 
 
 def _find_policy_spec(policy_spec: str, names: Sequence[str]) -> str:
-    """The name or file on this host of the policy that a release calls `policy_spec`.
-
-    A release has only the name and the hash of a file. So the file must be among `names`, or in the
-    current folder.
-    """
+    """The name in a comparison of the policy that a release calls `policy_spec`."""
     if policy_spec in ONE_SERVER:
         return f"{policy_spec} edge"  # by its name alone, a comparison would choose the server
-    name = policy_spec.rpartition("@")[0] or policy_spec
-    is_here = name == policy_spec or Path(name.partition(":")[0]).is_file()
-    for target in [*names, name] if is_here else names:
-        if identify_code(target) == policy_spec:
-            return target
+    if target := find_code(policy_spec, names):
+        return target
 
+    name = policy_spec.rpartition("@")[0]
     raise InvalidInput(
         f"the site runs {policy_spec}, and the simulator needs that same file; give it as --policy"
         f" FOLDER/{name}"
@@ -223,6 +210,7 @@ def evaluate_site(
         reference=reference,
         name=name,
         nodes=site.notices,
+        reproduction=profile.reproduction,
     )
     keep_scenario(live, folder.path)
     _, simulated = simulate_site(
@@ -231,7 +219,7 @@ def evaluate_site(
         root=folder.path,
         name=folder.profiled.name,
         ray=ray,
-        progress=scale_progress(progress, 0.0, 0.5),
+        progress=scale_progress(progress, 0.0, 0.3),
     )
     # A summary has the cheapest policy first.
     best = next(
@@ -246,11 +234,8 @@ def evaluate_site(
     part = SimulatedPart(
         scenario=scenario, profile=profile, bundles={"": bundle}, names=names, seeds=range(0)
     )
-    policies = {
-        name: policy
-        for name, (policy,) in make_part_policies(part, cost_model).items()
-        if name in names
-    }
+    made = make_part_policies(part, cost_model, scale_progress(progress, 0.3, 0.35))
+    policies = {name: policy for name, (policy,) in made.items() if name in names}
 
     def connect() -> SiteDevice:
         first, *others = (
@@ -279,7 +264,7 @@ def evaluate_site(
         sources=make_record_sources(scenario, profile, cost_model, site.model_dir),
     )
     began_at_s = time.time()
-    compare(matchup, folder, scale_progress(progress, 0.5, 1.0))
+    compare(matchup, folder, scale_progress(progress, 0.35, 1.0))
     num_of_applications = sum(
         request.at_s > began_at_s for one in read_timelines(site.folder) for request in one.requests
     )

@@ -34,6 +34,7 @@ from drlctl.envs.scenario import Scenario
 from drlctl.experiments.results.runs import RunFolder
 from drlctl.experiments.running.rollout import EvaluatedPolicy, OnDevice, WithTau
 from drlctl.runtime.errors import InvalidInput, describe_unknown_name
+from drlctl.runtime.host.progress import Progress, divide_progress, ignore_progress
 from drlctl.runtime.messages import TauSpec
 from drlctl.runtime.profiling.profile import Profile
 from drlctl.runtime.storage.files import write_atomically
@@ -76,7 +77,7 @@ def choose_reference(
 
 
 def make_tau_rules(
-    names: Sequence[str], scenario: Scenario, profile: Profile
+    names: Sequence[str], scenario: Scenario, profile: Profile, progress: Progress = ignore_progress
 ) -> dict[str, TauControl]:
     """The rules for tau, by name.
 
@@ -86,8 +87,10 @@ def make_tau_rules(
     rules = _make_fixed_taus(scenario)
     wanted = {name.partition(", ")[2] for name in names}
     if wanted & TUNED_TAUS.keys():
+        progress("tuning the rules for tau", 0.0)
         tuner = TauTuner(scenario, profile)
-        for name in filter(wanted.__contains__, TUNED_TAUS):
+        for name, part in divide_progress(progress, [one for one in TUNED_TAUS if one in wanted]):
+            part(f"tuning {name}", 0.0)
             rules[name] = TUNED_TAUS[name](tuner)
             note(f"{name}, tuned on other episodes: {rules[name]}")
     return rules

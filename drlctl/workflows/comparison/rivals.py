@@ -25,6 +25,7 @@ from drlctl.envs.scenario import Scenario
 from drlctl.experiments.studies.policies.gains import SMALL_MODEL, TIMEOUT_FALLBACK, score_rival
 from drlctl.experiments.studies.policies.simulated import choose_simulator, simulate
 from drlctl.runtime.errors import InvalidDecision
+from drlctl.runtime.host.progress import Progress, ignore_progress
 from drlctl.runtime.messages import Decision, Pin
 from drlctl.runtime.profiling.profile import Profile
 
@@ -122,8 +123,11 @@ TUNED_RIVALS: dict[str, Callable[[Rivals], Static]] = {
 """Name -> factory."""
 
 
-def list_rivals(scenario: Scenario, profile: Profile) -> list[str]:
+def list_rivals(
+    scenario: Scenario, profile: Profile, progress: Progress = ignore_progress
+) -> list[str]:
     """The names of the rivals in a scenario from `adapt_for_evaluation`."""
+    progress("choosing the ways to serve without drlctl", 0.0)
     return Rivals(scenario, profile, build_cost_model(profile, scenario)).list_names()
 
 

@@ -47,7 +47,7 @@ from drlctl.experiments.studies.policies.summary import CLAIRVOYANT, Summary
 from drlctl.experiments.studies.policies.traces import collect_traces
 from drlctl.policy.pretrained import keep_learned
 from drlctl.runtime.errors import InvalidInput
-from drlctl.runtime.host.progress import Progress, ignore_progress
+from drlctl.runtime.host.progress import Progress, ignore_progress, scale_progress
 from drlctl.runtime.profiling.profile import Profile, save_profile
 from drlctl.runtime.storage.files import write_json
 from drlctl.workflows.comparison.matchup import choose_candidates, find_heuristics, make_policies
@@ -122,7 +122,7 @@ def evaluate_simulated(
         name for name in get_default_simulated_names(evaluated) if name != "cloud-only" or has_cloud
     ]
     if not names and scenario.job is None:
-        by_default += list_rivals(evaluated, profile)
+        by_default += list_rivals(evaluated, profile, progress)
     names = tuple(dict.fromkeys([*(names or by_default), *own]))
     whole = SimulatedPart(
         scenario=evaluated,
@@ -151,23 +151,30 @@ def evaluate_simulated(
         reference=against,
         name=name,
         nodes=nodes,
+        reproduction=profile.reproduction,
     )
     save_profile(profile, folder.profile)
     if len(bundles) == 1:
         copy_learning_curve(bundles[0], folder)
 
+    goals_from = 0.5 if scenario.goals.has_prices else 0.95
     simulator, results = simulate_parts(
-        _split_episodes(whole) if ray else [whole], ray=ray, progress=progress
+        _split_episodes(whole) if ray else [whole],
+        ray=ray,
+        progress=scale_progress(progress, 0.0, goals_from),
     )
+    progress("computing the intervals", goals_from)
     summary = summarise(folder.load_info(), evaluated, results, simulator=simulator)
-    if scenario.goals.has_prices:
+    if scenario.goals.has_prices and not summary.is_refuted:
         make_policy = partial(
             _make_released_policy, next(iter(whole.bundles.values()), None), profile
         )
+        checking = scale_progress(progress, goals_from, 0.95)
         summary = replace(
-            summary, goals=tuple(check_goals(evaluated, profile, make_policy, progress))
+            summary, goals=tuple(check_goals(evaluated, profile, make_policy, checking))
         )
 
+    progress("writing the results", 0.95)
     write_json(folder.summary, summary)
     write_json(folder.traces, collect_traces(results))
     write_episodes(folder.episodes, results, _list_training_seeds(whole))
@@ -234,7 +241,7 @@ def simulate_part(part: SimulatedPart, progress: Progress = ignore_progress) -> 
     """Make the policies of a part, and simulate them."""
     progress("preparing the policies", 0.0)
     decisions = build_cost_model(part.profile, part.scenario)
-    policies = make_part_policies(part, decisions)
+    policies = make_part_policies(part, decisions, scale_progress(progress, 0.0, 0.3))
     fallback = QueuePrice(decisions)
     return simulate(
         part.scenario,
@@ -243,7 +250,7 @@ def simulate_part(part: SimulatedPart, progress: Progress = ignore_progress) -> 
         part.seeds,
         fallback,
         event_driven=part.event_driven,
-        progress=progress,
+        progress=scale_progress(progress, 0.3, 1.0),
     )
 
 
@@ -297,7 +304,7 @@ def _name_bundles(part: SimulatedPart) -> dict[str, tuple[str, list[Bundle]]]:
 
 
 def make_part_policies(
-    part: SimulatedPart, decisions: CostModel
+    part: SimulatedPart, decisions: CostModel, progress: Progress = ignore_progress
 ) -> dict[str, list[EvaluatedPolicy]]:
     """Name -> the policy for each of its training seeds."""
     scenario = part.scenario
@@ -307,12 +314,16 @@ def make_part_policies(
         for name, targets in part.own.items()
     }
     names = _find_heuristics(part)
-    heuristics = make_policies(names, scenario, part.profile, decisions, action_set)
+    tuning = scale_progress(progress, 0.0, 0.7)
+    heuristics = make_policies(
+        names, scenario, part.profile, decisions, action_set, progress=tuning
+    )
     made |= {name: [policy] for name, policy in heuristics.items()}
     if CLAIRVOYANT in part.names:
+        progress("planning the clairvoyant bound", 0.7)
         made[CLAIRVOYANT] = [Clairvoyant(scenario, part.profile, action_set.decisions, part.seeds)]
 
-    rules = make_tau_rules(part.names, scenario, part.profile)
+    rules = make_tau_rules(part.names, scenario, part.profile, scale_progress(progress, 0.7, 1.0))
     policies: dict[str, list[EvaluatedPolicy]] = {}
     for name in part.names:
         decider = name.partition(", ")[0]

@@ -34,19 +34,18 @@ from typing import NamedTuple
 from msgspec.structs import replace
 
 from drlctl.agents.heuristics.selection import Static
-from drlctl.agents.heuristics.tuned import format_tuned
 from drlctl.agents.learned.bundle import Bundle
 from drlctl.agents.learned.hardware import derive_hardware
-from drlctl.agents.tuning.rules import TUNED
 from drlctl.controller.recorder import MAX_RECORDED_DEVICES, Recorded, read_by_device
-from drlctl.envs.cost.action_set import build_action_set_costs, hash_decisions
+from drlctl.envs.cost.action_set import hash_decisions
 from drlctl.envs.cost.model import list_allowed_decisions
 from drlctl.envs.cost.speeds import TierSpeed, fit_to_speeds, read_reported_speeds
 from drlctl.envs.job_config import JobConfig
 from drlctl.envs.pairing import ProfiledScenario
-from drlctl.envs.scenario import Scenario, override_settings
+from drlctl.envs.scenario import EvaluationConfig, Scenario, override_settings
 from drlctl.envs.simulation.variation import scale_background
 from drlctl.envs.workload import compute_mean_rate_per_s
+from drlctl.experiments.running.evaluate import adapt_for_evaluation
 from drlctl.experiments.running.rollout import run_episode
 from drlctl.policy.model_policy import ModelPolicy
 from drlctl.policy.pretrained import measure_reference, restrict_to_profile
@@ -71,6 +70,8 @@ from drlctl.workflows.profiles.site_profile import fit_to_requests, trace_speeds
 
 MOST_REQUESTS = 10_000
 """About what the recorder keeps of a device."""
+MOST_SIMULATED_REQUESTS = 1000
+"""Most requests of a device in a simulated episode, unless the user asks for more."""
 FEWEST_REQUESTS = 100
 """Fewest requests of all devices together. They give the mean arrival rate to about a tenth."""
 FEWEST_OF_DEVICE = 20
@@ -110,6 +111,22 @@ class MeasuredSite(NamedTuple):
     """
     job: JobConfig
     """The configuration's [job]. `pair` has no job."""
+    is_recorded: bool
+    """Whether `devices` has the requests of applications, rather than probes."""
+
+    @property
+    def scenario_for_verdicts(self) -> Scenario:
+        """The scenario with the episodes in which policies are compared.
+
+        By default they cover the records twice, since empty queues at their start hide an overload.
+        """
+        scenario = self.pair.scenario
+        num_requests = scenario.evaluation.num_requests
+        if num_requests == EvaluationConfig().num_requests:
+            num_covering = max(num_requests, 2 * len(self.devices[0].requests))
+            num_requests = min(MOST_SIMULATED_REQUESTS, num_covering)
+        evaluation = replace(scenario.evaluation, num_requests=num_requests)
+        return adapt_for_evaluation(replace(scenario, evaluation=evaluation))
 
     def keep_allowed(self, bundle: Bundle) -> list[Decision]:
         """The bundle's decisions that keep to the site's limits on privacy and losses."""
@@ -203,7 +220,9 @@ def fit_site_scenario(
     ]
     if only_connected:
         devices = [one for one in devices if _is_usable(site, one.name, notices)]
-    if devices := _choose_devices(devices, notices):
+    devices = _choose_devices(devices, notices)
+    is_recorded = bool(devices)
+    if is_recorded:
         scenario = replace(scenario, workload=replay_arrivals(scenario.workload, devices, scratch))
     else:
         notices.append(
@@ -268,6 +287,7 @@ def fit_site_scenario(
         notices,
         scratch,
         wanted.job or JobConfig(),
+        is_recorded,
     )
 
 
@@ -430,12 +450,3 @@ def _describe(
         f" and devices use {load:.0%} of an edge"
     )
     return lines
-
-
-def tune_heuristic(name: str, site: Path, model: str) -> str:
-    """Tune a heuristic for a site's model, and return the text by which a release names it.
-
-    Raises as `fit_site_scenario`.
-    """
-    scenario, profile = fit_site_scenario(site, model).pair
-    return format_tuned(TUNED[name](scenario, profile, build_action_set_costs(scenario, profile)))

@@ -1,7 +1,6 @@
-"""Decide whether `drlctl train --site` offers its new policy for a release.
+"""The policies that the simulation of a site offers for a release: trained and tuned ones.
 
-The new policy must clearly cost less than the one in use.
-
+A policy from `drlctl train --site` must clearly cost less than the one in use.
 Both policies run on the same new simulated episodes: first with the site's recorded links and
 loads, then with varied ones.
 """
@@ -13,16 +12,21 @@ from pathlib import Path
 from msgspec.structs import replace
 
 from drlctl.agents.heuristics.base import Heuristic
+from drlctl.agents.heuristics.tuned import format_tuned
 from drlctl.agents.learned.bundle import load_bundle, save_bundle
 from drlctl.agents.learned.policy import BundlePolicy
 from drlctl.agents.own_policies import find_heuristic
 from drlctl.agents.tuning.goal_prices import fix_prices
 from drlctl.agents.tuning.held_out import HeldOut, is_clearly_less
+from drlctl.agents.tuning.rules import TUNED
 from drlctl.console.output import note
+from drlctl.envs.cost.action_set import build_action_set_costs
 from drlctl.envs.cost.model import build_cost_model
 from drlctl.envs.simulation.supported import list_event_driven_features
 from drlctl.policy.model_policy import ModelPolicy
+from drlctl.runtime.host.progress import Progress, divide_progress, ignore_progress
 from drlctl.workflows.training.measured_site import MeasuredSite
+from drlctl.workflows.training.site_check import require_reproduction
 
 FIRST_SEED = 950_000
 """The first seed of the comparison.
@@ -33,7 +37,17 @@ NUM_EPISODES, NUM_EPISODES_SLOW = 96, 24
 """Numbers of episodes in the compiled and in the event-driven simulator."""
 
 
-def may_offer(site: MeasuredSite, path: Path) -> bool:
+def tune_heuristic(name: str, site: MeasuredSite) -> str:
+    """Tune a heuristic for a site's model, and return the text by which a release names it.
+
+    Raises DrlctlError if the simulation has failed its check.
+    """
+    require_reproduction(site, f"{name} is not tuned, and nothing is released")
+    scenario, profile = site.pair
+    return format_tuned(TUNED[name](scenario, profile, build_action_set_costs(scenario, profile)))
+
+
+def may_offer(site: MeasuredSite, path: Path, progress: Progress = ignore_progress) -> bool:
     """Whether the bundle in `path` may be released. Prints the costs. Raises OSError.
 
     It may if it clearly costs less in the first comparison and not clearly more in the second, or
@@ -42,7 +56,7 @@ def may_offer(site: MeasuredSite, path: Path) -> bool:
     one for tau.
     """
     profile = site.pair.profile
-    scenario = fix_prices(*site.pair)
+    scenario = fix_prices(site.scenario_for_verdicts, profile)
     trained = load_bundle(path)
     offered, released = (
         ModelPolicy(site.fit_bundle(bundle)).change_costs(objective=scenario.objective).bundle
@@ -75,7 +89,8 @@ def may_offer(site: MeasuredSite, path: Path) -> bool:
         "on the recorded traffic": recorded,
         "with other links and loads": recorded.make_varied(),
     }
-    for name, episodes in comparisons.items():
+    for (name, episodes), part in divide_progress(progress, comparisons.items()):
+        part(f"comparing with the policy in use, {name}", 0.0)
         new, old = map(episodes.evaluate_policy, policies)
         note(
             f"{name}, the trained policy costs {new.mean():.4f}, and the one in use"

@@ -9,13 +9,13 @@ from collections.abc import Mapping, Sequence
 
 import numpy as np
 
-from drlctl.experiments.output.palette import INK, OTHER_POLICIES, SOFT
+from drlctl.experiments.output.palette import INK, SOFT
 from drlctl.experiments.output.style import COLUMN_INCHES, Figure, add_legend_below
 from drlctl.experiments.studies.fit.summary import FitSummary
 from drlctl.runtime.messages import AirSpec, RoundRecord
 from drlctl.runtime.training.aggregation.over_the_air import compute_upload_cost, fade
 
-LINES = ((INK, "-"), (SOFT, ":"), (OTHER_POLICIES[1], "-."), (OTHER_POLICIES[2], "--"), (INK, ":"))
+LINES = ((INK, "-"), (SOFT, ":"), ("#117733", "-."), ("#aa4499", "--"), ("#00427a", ":"))
 TAU_DECIDERS = {
     "configuration": "the configuration",
     "adaptive": "the adaptive rule",

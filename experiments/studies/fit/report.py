@@ -111,7 +111,7 @@ def make_fit_report(run: FitRun, rounds: Mapping[str, Sequence[RoundRecord]]) ->
 def make_fit_grid(jobs: Sequence[FitSummary]) -> Grid:
     """A row for each job."""
     rows = tuple((_format_label(job), *(cell(job) for cell in COLUMNS.values())) for job in jobs)
-    return Grid(name="jobs", header=("job", *COLUMNS), rows=rows)
+    return Grid(name="jobs", header=("job", *COLUMNS), rows=rows, source="live")
 
 
 def make_comparison_grid(comparison: VersionComparison) -> Grid:
@@ -133,6 +133,7 @@ def make_comparison_grid(comparison: VersionComparison) -> Grid:
     )
     return Grid(
         name="held-out",
+        source="live",
         header=("group", "held out", "before", "after", "change, 95 % interval", "harm"),
         rows=rows,
     )
@@ -175,6 +176,7 @@ def _plot_curves(job: FitSummary, records: Sequence[RoundRecord]) -> Plot:
         title=f"Training curves: {job.name}",
         caption=caption,
         draw=draw,
+        source="live" if job.air is None else "live and modelled",
     )
 
 
@@ -207,11 +209,13 @@ def _make_plots(
             title="Gradient coding and its alternatives",
             caption=STRAGGLERS,
             draw=draw_stragglers,
+            source="live",
         ),
         Plot(
             name="over-the-air",
             title="Over-the-air aggregation (modelled)",
             caption=AIR,
             draw=draw_air,
+            source="live and modelled",
         ),
     ]

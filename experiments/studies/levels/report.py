@@ -97,7 +97,11 @@ def make_level_grid(summaries: Sequence[LevelSummary]) -> Grid:
         rows.append(_format_row(one.key, "training", one.training, one.trained))
         rows.append(_format_row(one.key, "inference", one.inference, one.placement))
     return Grid(
-        name="levels", header=("level", "accuracy", *COLUMNS, "how"), rows=tuple(rows), prose="how"
+        name="levels",
+        header=("level", "accuracy", *COLUMNS, "how"),
+        rows=tuple(rows),
+        prose="how",
+        source="live",
     )
 
 

@@ -22,8 +22,11 @@ from drlctl.experiments.running.sim_to_live import compare_sim_to_live
 from drlctl.experiments.studies.policies.episodes import write_episodes
 from drlctl.experiments.studies.policies.summarise import summarise
 from drlctl.experiments.studies.policies.summary import Summary, load_failures, load_summary
-from drlctl.runtime.host.progress import Progress, ignore_progress
+from drlctl.runtime.host.progress import Progress, ignore_progress, scale_progress
 from drlctl.runtime.storage.files import write_json
+
+LIVE_SHARE = 0.95
+"""About this share of a comparison's time is live. The rest repeats it in the simulator."""
 
 
 class Matchup(msgspec.Struct, frozen=True, kw_only=True):
@@ -69,11 +72,15 @@ def compare(matchup: Matchup, folder: RunFolder, progress: Progress = ignore_pro
         run=info.name,
         fallback=matchup.fallback,
         rules=matchup.rules,
-        progress=progress,
     )
+    progress("starting the nodes", 0.0)
     with RecordWriter(folder.records) as writer:
         failures = run(
-            matchup.make_system, matchup.policies, sources=matchup.sources, writer=writer
+            matchup.make_system,
+            matchup.policies,
+            sources=matchup.sources,
+            writer=writer,
+            progress=scale_progress(progress, 0.0, LIVE_SHARE),
         ).failures
 
     if matchup.make_simulator is not None:
@@ -85,11 +92,13 @@ def compare(matchup: Matchup, folder: RunFolder, progress: Progress = ignore_pro
                 system_kind="simulated",
                 sources=sources,
                 writer=writer,
+                progress=scale_progress(progress, LIVE_SHARE, 1.0),
             )
         failures += tuple(
             replace(failure, error=f"in the simulator: {failure.error}")
             for failure in simulated.failures
         )
+    progress("computing the intervals", 1.0)
     return _sum_up(folder, failures)
 
 

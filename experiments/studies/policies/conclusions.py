@@ -7,6 +7,7 @@ A summary has two comparisons. Each policy's `difference` is against `Summary.re
 
 from __future__ import annotations
 
+from drlctl.agents.tuning.held_out import TIE
 from drlctl.envs.simulation.supported import describe_unmodelled
 from drlctl.experiments.results.difference import TOO_FEW
 from drlctl.experiments.results.metrics import COST, UNLABELLED
@@ -14,6 +15,7 @@ from drlctl.experiments.studies.policies.gains import TIMEOUT_FALLBACK
 from drlctl.experiments.studies.policies.summary import Summary, select_heuristics
 from drlctl.runtime.host.keep_awake import NOTICE
 from drlctl.runtime.host.steal import DISTURBING_STEAL, is_disturbed
+from drlctl.runtime.profiling.reproduction import ADVICE
 
 VERDICTS = {"cheaper": "beats", "unclear": "ties with", "dearer": "loses to"}
 ENOUGH_SEEDS = 5
@@ -127,32 +129,53 @@ def describe_lost_episodes(summary: Summary) -> list[str]:
 def _list_ties(summary: Summary, best: str) -> list[str]:
     """The policies whose difference from `best` is unclear.
 
-    Only differences from the reference are known.
+    Only differences from the reference have intervals. Other policies tie at a difference of 0.0%.
     """
-    unclear = [
-        name
-        for name, policy in summary.policies.items()
-        if policy.difference is not None and policy.difference.verdict == "unclear"
-    ]
-    if best == summary.reference:
-        return unclear
-    return [str(summary.reference)] if best in unclear else []
+    least = summary.policies[best].cost_mean
+    ties = []
+    for name, policy in summary.policies.items():
+        difference = None
+        if summary.reference in (name, best):
+            difference = policy.difference or summary.policies[best].difference
+        is_unclear = difference is not None and difference.verdict == "unclear"
+        is_equal = policy.cost_mean - least <= TIE * abs(least)
+        if name != best and (is_unclear or is_equal):
+            ties.append(name)
+    return ties
+
+
+def _describe_cheapest(summary: Summary) -> str:
+    best, policy = next(iter(summary.policies.items()))  # they are sorted by cost
+    cheapest = f"{best} is cheapest, at {COST.write(policy.cost_mean)} a request"
+    if summary.learned is not None and select_heuristics(summary.policies, summary.learned):
+        return (
+            f"{cheapest}; there are too few common episodes to compare {summary.learned} with"
+            " the others."
+        )
+    if ties := _list_ties(summary, best):
+        return f"{cheapest}, but not clearly cheaper than {' or '.join(ties)}."
+    return f"{cheapest}."
+
+
+def describe_reproduction(summary: Summary) -> list[str]:
+    """For a site, the check that its simulation has passed, or else what to do about it."""
+    if summary.reproduction is None:
+        return []
+    if not summary.reproduction.has_failed:
+        return [summary.reproduction.describe()]
+    if summary.system == "simulated":
+        return [f"the simulated figures do not describe the site; {ADVICE}"]
+    return [f"the live figures are measured, but that simulation tuned the baselines; {ADVICE}"]
 
 
 def write_headline(summary: Summary) -> str:
     """The verdict of a run. A difference is clear if its 95 % interval does not contain 0."""
+    if summary.reproduction is not None and summary.reproduction.has_failed:
+        return f"No verdict, because {summary.reproduction.describe()}."
+
     comparison = summary.comparison
     if comparison is None:
-        best, policy = next(iter(summary.policies.items()))  # they are sorted by cost
-        cheapest = f"{best} is cheapest, at {COST.write(policy.cost_mean)} a request"
-        if summary.learned is not None and select_heuristics(summary.policies, summary.learned):
-            return (
-                f"{cheapest}; there are too few common episodes to compare {summary.learned} with"
-                " the others."
-            )
-        if ties := _list_ties(summary, best):
-            return f"{cheapest}, but not clearly cheaper than {' or '.join(ties)}."
-        return f"{cheapest}."
+        return _describe_cheapest(summary)
 
     verdict = comparison.difference.verdict
     outcome = (
@@ -186,6 +209,7 @@ def describe_labels(summary: Summary) -> list[str]:
 def list_caveats(summary: Summary) -> list[str]:
     """The conditions and limits of the figures."""
     caveats = [
+        *describe_reproduction(summary),
         *describe_few_seeds(summary),
         *describe_fallbacks(summary),
         *describe_steal_time(summary),

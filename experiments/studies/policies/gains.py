@@ -102,6 +102,7 @@ def report_gains(summary: Summary) -> list[Block]:
         emphasised=[row.name for row in rows].index(DRLCTL),
         prose="policy",
         name="with-and-without",
+        source=summary.system,
     )
     lines = ["The other rows get no failover from drlctl, and are tuned in the simulator."]
     if summary.is_unlabelled:

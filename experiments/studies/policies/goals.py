@@ -104,13 +104,18 @@ def report_goals(rows: Sequence[GoalRow]) -> list[Block]:
         header=("goals", "on time", "mean ms", *(f"meet {name}" for name in given.states)),
         rows=tuple(_list_cells(row, given) for row in rows),
         name="goals",
+        source="simulated",
     )
     caption = "Mean latency and missed deadlines with smaller and larger limits."
     return [
         Text(lines),
         grid,
         Plot(
-            name="goals", title="What the limits cost", caption=caption, draw=partial(_draw, rows)
+            name="goals",
+            title="What the limits cost",
+            caption=caption,
+            draw=partial(_draw, rows),
+            source="simulated",
         ),
     ]
 

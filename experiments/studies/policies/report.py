@@ -19,6 +19,7 @@ from drlctl.experiments.studies.policies.conclusions import (
     describe_few_seeds,
     describe_labels,
     describe_lost_episodes,
+    describe_reproduction,
     describe_simulator_error,
     describe_steal_time,
     list_caveats,
@@ -61,12 +62,11 @@ def make_run_report(folder: RunFolder, summary: Summary, *, with_plots: bool) ->
         picture, plots = make_run_plots(folder, summary, live, records)
         gains += picture
     report = make_policies_report(summary, folder.load_scenario(), records, plots, live)
-    *results, files = report.sections
     sections = [
         Section("With and without drlctl", gains),
-        *results,
+        *report.sections,
         *_report_site(folder, summary),
-        files,
+        Section("Files of this run", _describe_files(folder, summary), only="page"),
     ]
     return Report(report.title, sections)
 
@@ -106,15 +106,15 @@ def make_policies_report(
         summary.description,
         f"{_describe_episodes(summary)}. All policies had the same arrivals, inputs and links.",
     ]
+    headline = write_headline(summary)
+    if summary.system == "simulated" and not summary.is_refuted:
+        headline = f"In the simulator, {headline}"
     jobs = make_job_grid(live or summary)
     gap = (live or summary).sim_to_live
     sections = [
-        Section(
-            "Policies",
-            [Text([write_headline(summary)], "headline"), Text(setting, "soft"), *plots],
-            only="page",
-        ),
-        Section("", _make_overview(summary, scenario, live), only="page"),
+        Section("Policies", [Text([headline], "headline"), Text(setting, "soft")], only="page"),
+        Section("", plots, only="page"),
+        Section("Cost and conditions", _make_overview(summary, scenario, live), only="page"),
         Section("Policies", [Text(_list_conditions(summary))], only="terminal"),
         Section("Goals", report_goals(summary.goals)),
         Section(
@@ -131,15 +131,7 @@ def make_policies_report(
         Section(
             "The live check", [make_policies_grid(live, name="live")] if live else [], only="page"
         ),
-        Section(
-            "Files of this run",
-            [
-                *_describe_files(summary, live),
-                *sheets,
-                *([Sheet("requests", records)] if records else []),
-            ],
-            only="page",
-        ),
+        Section("", [*sheets, *([Sheet("requests", records)] if records else [])]),
     ]
     return Report(f"Offloading policies on {summary.scenario}", sections)
 
@@ -172,6 +164,7 @@ def _list_findings(summary: Summary) -> list[str]:
     """The lines below the table in the terminal."""
     return [
         write_headline(summary),
+        *describe_reproduction(summary),
         *describe_few_seeds(summary),
         *describe_fallbacks(summary),
         *describe_labels(summary),
@@ -238,23 +231,26 @@ def _describe_gap(gap: SimToLive) -> list[Block]:
     return [Text(lines, "list"), make_gap_grid(gap)]
 
 
-def _describe_files(summary: Summary, live: Summary | None) -> list[Block]:
+def _describe_files(folder: RunFolder, summary: Summary) -> list[Block]:
+    """The files that the run has, and how it was made."""
     is_live = summary.system == "live"
+    meanings = {
+        folder.episodes: "one line per policy, training seed and episode, which give the intervals",
+        folder.summary: "the results as JSON",
+        folder.records: "one line per request and policy",
+        folder.simulated: "the same in the simulator",
+        folder.live: "the run of the live check, with its records",
+        folder.profiled: "the simulated run on the recorded traffic",
+        folder.scenario: "the scenario with all defaults",
+    }
     facts = [
         ("plots/", "the figures as PNG, PDF and SVG: sized for a two-column paper, fonts embedded"),
         ("tables/", "the tables as CSV and LaTeX"),
-        ("episodes.csv", "one line per policy, training seed and episode"),
-        ("summary.json", "all numbers of this page"),
         *(
-            [
-                ("records.jsonl", "one line per request and policy"),
-                ("simulated.jsonl", "the same in the simulator"),
-            ]
-            if is_live
-            else []
+            (f"{path.name}/" if path.is_dir() else path.name, meaning)
+            for path, meaning in meanings.items()
+            if path.exists()
         ),
-        *([("live/", "the run of the live check, with its records")] if live else []),
-        ("scenario.toml", "the scenario with all defaults"),
         ("command", summary.command),
         ("run", f"{summary.run}, {summary.created_at}"),
         (

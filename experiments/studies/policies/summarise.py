@@ -37,6 +37,7 @@ from drlctl.experiments.studies.policies.summary import (
 from drlctl.runtime.core.placement import describe_choice
 from drlctl.runtime.errors import InvalidInput
 from drlctl.runtime.messages import TIERS, Breakdown
+from drlctl.runtime.profiling.reproduction import forbids_verdict
 
 MODELLED = (
     "energy: MODELLED from compute time and radio power (runtime/energy/model.py), not metered",
@@ -92,7 +93,7 @@ def summarise(
     if learned and cheapest and cheapest != best:
         hindsight = _compare_with_best(learned, cheapest, results, groups, chosen_before=False)
 
-    return Summary(
+    summary = Summary(
         with_and_without=compare_with_rivals(results, learned),
         run=info.name,
         scenario=scenario.name,
@@ -122,7 +123,21 @@ def summarise(
         hindsight=hindsight,
         sim_to_live=gap,
         failures=tuple(failures),
+        reproduction=info.reproduction,
     )
+    return _withhold_verdict(summary) if forbids_verdict(info.reproduction) else summary
+
+
+def _withhold_verdict(summary: Summary) -> Summary:
+    """The summary without the conclusions that rest on a simulation that has failed its check.
+
+    A live run keeps its measurements. But that simulation has chosen and tuned its baselines.
+    """
+    summary = replace(summary, comparison=None, hindsight=None)
+    if not summary.is_refuted:
+        return summary
+    policies = {name: replace(one, difference=None) for name, one in summary.policies.items()}
+    return replace(summary, with_and_without=(), reference=None, policies=policies)
 
 
 def split_latency(breakdown: Breakdown) -> dict[str, float]:

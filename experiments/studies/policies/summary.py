@@ -16,6 +16,7 @@ from drlctl.experiments.running.sim_to_live import SimToLive
 from drlctl.experiments.studies.policies.goals import GoalRow
 from drlctl.runtime.errors import InvalidInput
 from drlctl.runtime.messages import Decision
+from drlctl.runtime.profiling.reproduction import Reproduction, forbids_verdict
 from drlctl.runtime.storage.files import read_json
 
 SCHEMA = 3
@@ -170,6 +171,17 @@ class Summary(msgspec.Struct, frozen=True, kw_only=True):
     failures: tuple[EpisodeFailure, ...]
     goals: tuple[GoalRow, ...] = ()
     """The results of the check of goals. Only a simulated run with goals has them."""
+    reproduction: Reproduction | None = None
+    """For a site, its simulation against its recording.
+
+    If that check has failed, there is no `comparison`. A simulated run then also has no
+    `with_and_without`, `reference` or differences.
+    """
+
+    @property
+    def is_refuted(self) -> bool:
+        """Whether the figures come from a simulation that the site's recording contradicts."""
+        return self.system == "simulated" and forbids_verdict(self.reproduction)
 
     def __repr__(self) -> str:
         costs = ", ".join(

@@ -11,6 +11,7 @@ import msgspec
 from drlctl.experiments.output.report import Block, Cell, Grid, Plot, Report, Section, Sheet, Text
 from drlctl.experiments.results.metrics import COST
 from drlctl.experiments.results.runs import RunFolder
+from drlctl.experiments.studies.policies.conclusions import write_headline
 from drlctl.experiments.studies.policies.episodes import make_row
 from drlctl.experiments.studies.policies.summary import Summary, load_summary
 from drlctl.runtime.storage.files import read_json
@@ -63,6 +64,7 @@ def make_sweep_report(key: str, summaries: Mapping[str, Summary]) -> Report:
     names = _rank_policies(summaries)
     grid = Grid(
         name="sweep",
+        source="simulated",
         header=(key, *summaries),
         rows=tuple(
             (name, *(_make_cell(summary, name) for summary in summaries.values())) for name in names
@@ -73,11 +75,13 @@ def make_sweep_report(key: str, summaries: Mapping[str, Summary]) -> Report:
         title=f"Cost by {key}",
         caption=CAPTION,
         draw=partial(_draw, key, summaries, names),
+        source="simulated",
     )
     blocks: list[Block] = [
         Text([setting]),
+        Text([write_headline(first)] if first.is_refuted else [], "headline"),
         grid,
-        Text([legend], "soft"),
+        Text([] if first.is_refuted else [legend], "soft"),
         plot,
         Sheet("sweep", rows),
     ]
@@ -104,7 +108,9 @@ def _make_cell(summary: Summary, name: str) -> Cell:
     if policy.difference is not None:
         mark = "" if policy.difference.verdict == "unclear" else "*"
         text += f" ({policy.difference.text}{mark})"
-    return Cell(text, best=name == next(iter(summary.policies)))
+    least = next(iter(summary.policies.values())).cost_mean
+    is_cheapest = COST.write(policy.cost_mean) == COST.write(least)
+    return Cell(text, best=is_cheapest and not summary.is_refuted)
 
 
 def _draw(key: str, summaries: Mapping[str, Summary], names: list[str]) -> Figure:

@@ -6,7 +6,7 @@ from collections.abc import Mapping, Sequence
 
 from drlctl.envs.objective import TRAINING_TERM
 from drlctl.experiments.output.palette import INK, choose_policy_colour
-from drlctl.experiments.output.report import Cell, Grid
+from drlctl.experiments.output.report import Cell, Grid, Source
 from drlctl.experiments.results.difference import TOO_FEW, USELESS
 from drlctl.experiments.results.metrics import COST, Metric, list_metrics
 from drlctl.experiments.running.sim_to_live import SimToLive
@@ -34,7 +34,7 @@ def make_policies_grid(summary: Summary, name: str = "policies") -> Grid:
         **{metric.title: _make_cells(metric, summary) for metric in metrics},
         "95 % interval of the cost": [_format_cost_interval(policy) for policy in policies],
     }
-    return _make_grid(columns, summary.learned, name)
+    return _make_grid(columns, summary.learned, summary.system, name)
 
 
 def make_scenarios_grid(summaries: Sequence[Summary]) -> Grid:
@@ -47,6 +47,7 @@ def make_scenarios_grid(summaries: Sequence[Summary]) -> Grid:
             for name in names
         ),
         name="scenarios",
+        source="simulated",
     )
 
 
@@ -70,7 +71,7 @@ def make_job_grid(summary: Summary) -> Grid | None:
             COST.write(policy.cost_mean - policy.cost_terms[TRAINING_TERM]) for policy in policies
         ],
     }
-    return _make_grid(columns, summary.learned)
+    return _make_grid(columns, summary.learned, summary.system)
 
 
 def make_gap_grid(gap: SimToLive) -> Grid:
@@ -91,11 +92,11 @@ def make_gap_grid(gap: SimToLive) -> Grid:
             gap.latency_median_abs_pct_error_by_policy, "{:.1f}%"
         ),
     }
-    return _make_grid(columns, None)
+    return _make_grid(columns, None, "live and simulated")
 
 
 def _make_grid(
-    columns: Mapping[str, Sequence[str | Cell]], learned: str | None, name: str = ""
+    columns: Mapping[str, Sequence[str | Cell]], learned: str | None, source: Source, name: str = ""
 ) -> Grid:
     """A table of the columns that are not empty."""
     shown = {title: cells for title, cells in columns.items() if any(map(str, cells))}
@@ -106,6 +107,7 @@ def _make_grid(
         rows=tuple(zip(*shown.values(), strict=True)),
         emphasised=emphasised,
         name=name,
+        source=source,
     )
 
 
@@ -128,7 +130,9 @@ def _make_cells(metric: Metric, summary: Summary) -> list[Cell]:
         for policy in policies
         if (value := getattr(policy, metric.key)) is not None
     }
-    has_best = metric.better != "neither" and len(set(known.values())) > 1
+    has_best = (
+        metric.better != "neither" and len(set(known.values())) > 1 and not summary.is_refuted
+    )
     best = known[min(known) if metric.better == "less" else max(known)] if has_best else None
     return [
         Cell(

@@ -24,7 +24,9 @@ def make_verdict_blocks(summary: Summary, live: Summary) -> list[Block]:
     ):
         lines.append(f"The simulator's error in the agent's live cost: {error:+.0f}%.")
     if found := list_disturbances(live):
-        lines.append(f"The live run had {', '.join(found)}: see the report.")
+        lines.append(
+            f"The live run had {', '.join(found)}, which the report's conditions describe."
+        )
 
     emulated = [line.partition(":")[0] for line in summary.emulation if ": EMULATED" in line]
     lines.append(f"Emulated speeds: {', '.join(emulated) or 'none'}. Energy is modelled.")
@@ -40,7 +42,9 @@ def _make_grid(title: str, summary: Summary) -> Grid:
     names = [name for name in summary.policies if name not in RIVALS]
     rows = tuple((name, *_format_figures(summary.policies[name])) for name in names)
     emphasised = names.index(summary.learned) if summary.learned else None
-    return Grid(header=(title, *COLUMN_TITLES), rows=rows, emphasised=emphasised)
+    return Grid(
+        header=(title, *COLUMN_TITLES), rows=rows, emphasised=emphasised, source=summary.system
+    )
 
 
 def _format_figures(policy: PolicySummary) -> list[str]:

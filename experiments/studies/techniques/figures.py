@@ -27,7 +27,7 @@ def draw_technique_changes(effects: Sequence[Effect]) -> Figure:
 
     The bars of changes for the worse are hatched.
     """
-    figure = Figure(figsize=(COLUMN_INCHES, 0.8 + 0.3 * len(effects)))
+    figure = Figure(figsize=(COLUMN_INCHES, 1.5 + 0.3 * len(effects)))
     grid = figure.subplots(2, 2, sharey=True)
     for axes, (title, less_is_better, value) in zip(grid.ravel(), _PANELS, strict=True):
         _draw_panel(axes, [value(effect) for effect in effects], less_is_better=less_is_better)
@@ -69,7 +69,7 @@ def _draw_panel(axes: Axes, changes: Sequence[Estimate | None], *, less_is_bette
 
         beside = (max(middle, high, 0.0), place)
         axes.annotate(
-            f"{100 * change.mean:+.1f}",
+            f"{100 * change.mean:+z.1f}",
             beside,
             (2, 0),
             textcoords="offset points",

@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING
 
 from drlctl.envs.scenario import Scenario
 from drlctl.experiments.output.report import Facts, Grid, Plot, Report, Section, Sheet, Text
+from drlctl.experiments.results.difference import TOO_FEW, USELESS
 from drlctl.experiments.results.metrics import UNLABELLED, list_metrics, make_metrics_legend
 from drlctl.experiments.studies.techniques.effects import Effect
 
@@ -46,7 +47,15 @@ def make_technique_report(
             Section("", [Text([info, *scenario.topology.describe_emulation(), *labels], "soft")]),
             Section(
                 "Changes",
-                [Plot(name="techniques", title="On against off", caption=CAPTION, draw=draw)],
+                [
+                    Plot(
+                        name="techniques",
+                        title="On against off",
+                        caption=CAPTION,
+                        draw=draw,
+                        source="live",
+                    )
+                ],
             ),
             Section("Metrics", [make_effect_grid(effects), Sheet("techniques", effects)]),
             Section(
@@ -65,7 +74,10 @@ def make_effect_grid(effects: Sequence[Effect]) -> Grid:
     rows = []
     for effect in effects:
         latency = effect.change.latency
-        change = f"{latency.mean:+.0%} ({latency.low:+.0%} to {latency.high:+.0%})"
+        interval = f"{latency.low:+z.0%} to {latency.high:+z.0%}"
+        if (1 + latency.low) * USELESS < 1 + latency.high:
+            interval = TOO_FEW
+        change = f"{latency.mean:+z.0%} ({interval})"
         for state, text, figures in (("off", "", effect.off), ("on", change, effect.on)):
             rows.append(
                 (
@@ -77,7 +89,7 @@ def make_effect_grid(effects: Sequence[Effect]) -> Grid:
             )
 
     header = ("technique", "latency change", *(metric.title for metric in metrics), "decision")
-    return Grid(name="techniques", header=header, rows=tuple(rows))
+    return Grid(name="techniques", header=header, rows=tuple(rows), source="live")
 
 
 def describe_failures(effects: Sequence[Effect]) -> list[str]:

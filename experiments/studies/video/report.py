@@ -76,5 +76,8 @@ def _make_table(title: str, name: str, rows: Sequence[StrategyRow]) -> Section:
     )
     return Section(
         name.capitalize(),
-        [Grid(name=name, header=header, rows=cells, prose="size, frames"), Sheet(name, rows)],
+        [
+            Grid(name=name, header=header, rows=cells, prose="size, frames", source="live"),
+            Sheet(name, rows),
+        ],
     )

@@ -4,13 +4,16 @@ them.
 
 from __future__ import annotations
 
+import csv
 import json
 from pathlib import Path
 from typing import Any
 
+import numpy as np
 import pytest
 
 from drlctl.envs.scenario import load_scenario
+from drlctl.experiments.results.stats import estimate_mean
 from tests.support.live.cli import RunHere
 from tests.support.live.processes import run_cli
 
@@ -153,3 +156,9 @@ def test_the_demo(scenario_path: Path, tmp_path: Path) -> None:
     page = Path(result["report"]).read_text(encoding="utf-8")
     assert page.index("server only") < page.index("Request by request") < page.index("Timeline")
     assert (Path(result["bundle"]) / "manifest.json").is_file()
+
+    episodes = list(csv.DictReader(Path(result["run"], "episodes.csv").read_text().splitlines()))
+    for name, policy in simulated["policies"].items():
+        costs = [np.array([float(row["cost_mean"])]) for row in episodes if row["policy"] == name]
+        interval = estimate_mean(costs, is_cost=True)
+        assert [interval.low, interval.high] == pytest.approx(policy["cost_ci95"])

@@ -7,7 +7,11 @@ import itertools
 import numpy as np
 import pytest
 
+from drlctl.agents.heuristics import HEURISTICS
+from drlctl.agents.tuning.rules import TUNED
 from drlctl.experiments.output import palette
+from drlctl.experiments.studies.policies.gains import RIVALS
+from drlctl.experiments.studies.policies.summary import CLAIRVOYANT
 
 FAMILIES = {
     "policies": (palette.LEARNED, *palette.POLICIES.values(), *palette.OTHER_POLICIES),
@@ -62,10 +66,19 @@ def test_no_colour_has_two_meanings() -> None:
     assert len(set(every)) == len(every)
 
 
+def test_each_policy_has_its_own_colour_and_a_built_in_one_keeps_it() -> None:
+    built_in = {*HEURISTICS, *TUNED, *RIVALS, CLAIRVOYANT}
+    names = [*built_in, "learned", *(f"greedy, tau {tau}" for tau in range(20))]
+    colours = {name: palette.choose_policy_colour(name, names, "learned") for name in names}
+    assert len(set(colours.values())) == len(names)
+    assert all(palette.choose_policy_colour(name, [], None) == colours[name] for name in built_in)
+    assert min(distance(*pair) for pair in itertools.combinations(FAMILIES["policies"], 2)) > 7
+
+
 @pytest.mark.parametrize("vision", VISION)
 def test_colour_blind_readers_tell_policies_apart(vision: str) -> None:
-    """The shipped policies; dashes and labels tell the others."""
-    shipped = (palette.LEARNED, *palette.POLICIES.values())
+    """The main policies; dashes and labels tell the others."""
+    shipped = (palette.LEARNED, *palette.MAIN_POLICIES.values())
     assert min(distance(*pair, vision) for pair in itertools.combinations(shipped, 2)) > 7
 
 

@@ -67,8 +67,9 @@ def test_figures_are_in_the_page_and_in_files(tmp_path: Path) -> None:
         title="Drawn",
         caption="",
         draw=lambda: Figure(figsize=(1, 1)).subplots().figure,
+        source="live",
     )
-    absent = Plot(name="absent", title="Absent", caption="", draw=lambda: None)
+    absent = Plot(name="absent", title="Absent", caption="", draw=lambda: None, source="live")
     write_page(
         Report("Title", [Section("", [drawn, absent])]),
         tmp_path / "report.html",
@@ -94,7 +95,7 @@ def test_text_from_a_peer_is_harmless_in_every_form(tmp_path: Path) -> None:
             rows=((HOSTILE, Cell(HOSTILE, HOSTILE, best=True, colour=HOSTILE)),),
         ),
         Sheet("table", [{HOSTILE: HOSTILE}]),
-        Plot(name="plot", title=HOSTILE, caption=HOSTILE, draw=lambda: None),
+        Plot(name="plot", title=HOSTILE, caption=HOSTILE, draw=lambda: None, source="live"),
     ]
     report = Report(HOSTILE, [Section(HOSTILE, blocks)])
     write_tables(report, tmp_path)
@@ -111,10 +112,20 @@ def test_text_from_a_peer_is_harmless_in_every_form(tmp_path: Path) -> None:
     assert [row[0][:2] for row in csv.reader(io.StringIO(sheet))] == ["'=", "'="]
 
 
-def test_a_table_that_is_wider_than_the_page_is_halved() -> None:
-    grid = Grid(header=tuple("abcdefghijklmnopq"), rows=(tuple("ABCDEFGHIJKLMNOPQ"),))
-    tables = as_html(Report("", [Section("", [grid])]), {}).split("<table>")[1:]
-    assert [re.sub(r"<.*?>|\s", "", table) for table in tables] == [
-        "abcdefghiABCDEFGHI",
-        "ajklmnopqAJKLMNOPQ",
-    ]
+def test_a_wide_table_is_divided_into_parts_that_repeat_its_first_column() -> None:
+    grid = Grid(header=tuple("abcdefg"), rows=(("name", *["12345678"] * 6),))
+    tables = as_html(Report("", [Section("", [grid])]), {}).split("<thead>")[1:]
+    headers = [re.sub(r"<.*?>|\s", "", table.partition("</thead>")[0]) for table in tables]
+    assert headers == ["abcd", "aefg", "abcdefg", "abcdefg"], "phone, tablet and laptop"
+
+
+@pytest.mark.slow
+def test_the_files_of_a_table_and_a_figure_name_their_source(tmp_path: Path) -> None:
+    figure = Figure()
+    grid = Grid(name="costs", header=("policy",), rows=(), source="live")
+    plot = Plot(name="plot", title="", caption="", draw=lambda: figure, source="simulated")
+    report = Report("", [Section("", [grid, plot])])
+    write_tables(report, tmp_path)
+    write_page(report, tmp_path / "report.html", tmp_path)
+    assert (tmp_path / "costs.tex").read_text().startswith("% LIVE\n")
+    assert figure.get_suptitle() == "SIMULATED"

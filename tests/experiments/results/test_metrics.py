@@ -138,3 +138,4 @@ def test_a_saving_is_positive() -> None:
     """A negative saving is printed as an addition."""
     assert describe_saving(0.254, "greedy's cost") == "saves 25.4% of greedy's cost"
     assert describe_saving(-0.11, "the time") == "adds 11.0% to the time"
+    assert describe_saving(-0.0002, "greedy's cost") == "ties with greedy's cost"

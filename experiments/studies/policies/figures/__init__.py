@@ -10,6 +10,7 @@ from functools import partial
 
 from drlctl.agents.training.folder import CURVE_NAME, read_curve
 from drlctl.experiments.output.report import Plot
+from drlctl.experiments.output.style import PHONE_INCHES
 from drlctl.experiments.results.columns import tabulate_arms
 from drlctl.experiments.results.records import Record
 from drlctl.experiments.results.runs import RunFolder
@@ -53,7 +54,8 @@ def make_run_plots(
         title="Request by request",
         caption="The first episode of the first device. All rows had the same requests and links.",
         draw=partial(draw_gains, data, records),
-        is_wide=True,
+        source="live",
+        draw_narrow=partial(draw_gains, data, records, PHONE_INCHES),
     )
     return [picture], make_plots(data)
 
@@ -71,7 +73,8 @@ def make_plots(data: PlotData) -> list[Plot]:
                 " job's aggregation frequency."
             ),
             draw=partial(draw_timeline, data),
-            is_wide=True,
+            source=data.summary.system,
+            draw_narrow=partial(draw_timeline, data, PHONE_INCHES),
         ),
         Plot(
             name="learning",
@@ -81,15 +84,17 @@ def make_plots(data: PlotData) -> list[Plot]:
                 " heuristic on the same episodes."
             ),
             draw=partial(draw_learning_curve, data),
+            source="simulated",
         ),
         Plot(
             name="latency",
             title="Latency CDF",
             caption=(
                 f"All {data.summary.system} episodes. Each curve ends at the policy's SLO"
-                " attainment."
+                " attainment. Of many policies, only the cheapest are drawn."
             ),
             draw=partial(draw_latency_cdf, data),
+            source=data.summary.system,
         ),
         Plot(
             name="breakdown",
@@ -99,5 +104,6 @@ def make_plots(data: PlotData) -> list[Plot]:
                 " queue."
             ),
             draw=partial(draw_latency_breakdown, data),
+            source="live",
         ),
     ]

@@ -6,7 +6,7 @@ from collections.abc import Mapping, Sequence
 
 import numpy as np
 
-from drlctl.experiments.output.palette import LEARNED, POLICIES
+from drlctl.experiments.output.palette import choose_policy_colour
 from drlctl.experiments.output.style import COLUMN_INCHES, Figure, add_legend_below
 from drlctl.experiments.studies.policies.summary import Summary
 
@@ -31,8 +31,6 @@ def draw_sweep(key: str, summaries: Mapping[str, Summary], names: Sequence[str])
         *(name for name, policy in first.policies.items() if policy.trainings > 1),
     }
     drawn = sorted(names, key=lambda name: name not in trained)[: len(MARKERS)]
-    reserved = {**POLICIES, first.learned or "": LEARNED}
-    free_colours = (colour for owner, colour in reserved.items() if owner not in drawn)
     points = sorted(zip(positions, summaries.values(), strict=True), key=lambda point: point[0])
     for name, marker in zip(drawn, MARKERS, strict=False):
         found = [
@@ -43,7 +41,7 @@ def draw_sweep(key: str, summaries: Mapping[str, Summary], names: Sequence[str])
         x, mean, low, high = np.array(
             [(position, policy.cost_mean, *policy.cost_ci95) for position, policy in found]
         ).T
-        colour = reserved.get(name) or next(free_colours)
+        colour = choose_policy_colour(name, names, first.learned)
         axes.plot(x, mean, color=colour, marker=marker, markersize=3.5, linewidth=1.2, label=name)
         axes.fill_between(x, low, high, color=colour, alpha=0.15, linewidth=0)
     add_legend_below(figure, *axes.get_legend_handles_labels())

@@ -43,7 +43,7 @@ PANELS: dict[str, Callable[[ChosenAction], str | int | None]] = {
 """Title -> the row of an action in that panel; None if the action does not set it."""
 
 
-def draw_timeline(data: PlotData) -> Figure:
+def draw_timeline(data: PlotData, width_inches: float = PAGE_INCHES) -> Figure:
     """The first episode of the learned policy and the best baseline, or else of the best two."""
     summary = data.summary
     if summary.comparison is None:
@@ -64,7 +64,7 @@ def draw_timeline(data: PlotData) -> Figure:
     }
     panels = {title: sorted(rows) for title, rows in chosen.items() if rows}
     heights = [0.55, 0.55, *(ROW_INCHES * max(2, len(rows)) for rows in panels.values()), 1.1]
-    figure = Figure(figsize=(PAGE_INCHES, sum(heights) + 1.0))
+    figure = Figure(figsize=(width_inches, sum(heights) + 1.0))
     load, bandwidth, *action_axes, latency = figure.subplots(
         len(heights), sharex=True, height_ratios=heights
     )
@@ -79,7 +79,7 @@ def draw_timeline(data: PlotData) -> Figure:
     for axes, title in zip(
         figure.axes, ["load,\nrequests/s", "uplink,\nMbit/s", *panels, "latency,\nms"], strict=True
     ):
-        axes.set_ylabel(title, rotation=0, ha="right", va="center", labelpad=10)
+        axes.set_ylabel(title, rotation=0, ha="right", va="center", labelpad=6)
         axes.margins(x=0.01)
     latency.set_xlabel(f"arrival time in a {summary.system} episode, s")
     figure.align_ylabels()

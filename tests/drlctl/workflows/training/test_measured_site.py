@@ -13,6 +13,7 @@ import pytest
 from msgspec.structs import replace
 
 from drlctl.agents.learned.bundle import save_bundle
+from drlctl.commands.site_scenario import measure_site
 from drlctl.controller.recorder import Recorder
 from drlctl.envs.cost.action_set import hash_decisions
 from drlctl.envs.workload import compute_mean_rate_per_s
@@ -21,8 +22,10 @@ from drlctl.operate.publishing import publish
 from drlctl.runtime.artifacts.manifest import load_manifest
 from drlctl.runtime.errors import InvalidInput
 from drlctl.runtime.keys.identity import OwnKey, generate_seed
+from drlctl.runtime.messages import Status
 from drlctl.site.folder import get_measured_dir
 from drlctl.site.members import edit_members
+from drlctl.site.releases import ReleaseFolder
 from drlctl.workflows.profiles.recorded_scenario import Timeline
 from drlctl.workflows.training.measured_site import (
     _choose_devices,
@@ -33,9 +36,10 @@ from drlctl.workflows.training.site_offer import may_offer
 from tests.support.envs.recordings import requests_at
 from tests.support.live.cli import RunHere
 from tests.support.live.processes import until
+from tests.support.site.orders import carry_out
 
 
-def record_requests(site: Path, model: Path) -> None:
+def record_requests(site: Path, model: Path, status: Status = "ok", digest: str = "") -> None:
     """Record the requests of a busy device, a quiet one, and one that is no longer a member."""
     manifest = load_manifest(model)
     with (
@@ -51,10 +55,10 @@ def record_requests(site: Path, model: Path) -> None:
                 members.add(name, OwnKey(generate_seed()).public, "device")
             requests = requests_at(np.arange(120) * gap_s)
             seen = replace(requests[0].observation, model=manifest.model, version=manifest.version)
-            ended = replace(requests[0].ended, busy_s=(0.0, busy_s, 0.0))
+            ended = replace(requests[0].ended, busy_s=(0.0, busy_s, 0.0), status=status)
             recorder.add(
                 [
-                    replace(request, device=name, observation=seen, ended=ended)
+                    replace(request, device=name, observation=seen, ended=ended, digest=digest)
                     for request in requests
                 ]
             )
@@ -78,6 +82,50 @@ def test_a_site_with_a_named_policy_is_judged_by_that_policy(
 
 
 @pytest.mark.long
+def test_nothing_follows_from_a_simulation_that_contradicts_the_recording(
+    digits_model: Path, tmp_path: Path, run_here: RunHere
+) -> None:
+    """All recorded requests were late, for a reason that the simulator does not know."""
+    site = tmp_path / "site"
+    prepare_site(site)
+    publish(site, [digits_model], settings=["evaluation.num_requests=20"])
+    record_requests(site, digits_model, "late")
+
+    for line in ("train --site --release", "release --policy queue-price-tuned"):
+        done = run_here(*line.split(), cwd=tmp_path, env={"DRLCTL_SITE": str(site)})
+        assert done.returncode == 1, done.stderr
+        assert "0.0% of 120 recorded requests were on time" in done.stderr
+        assert "released, because the simulation does not reproduce" in done.stderr
+    assert ReleaseFolder(site).numbers() == [1]
+
+    options = ("--simulated", "--episodes", "2", "--policy", "random")
+    done = run_here("evaluate", f"--site={site}", *options, "--name", "it", cwd=tmp_path)
+    assert (done.returncode, "No verdict" in done.stdout) == (1, True), done.stderr
+    saved = run_here("evaluate", "runs/it/scenario.toml", *options, cwd=tmp_path)
+    assert "No verdict" in saved.stdout, saved.stderr
+
+
+@pytest.mark.long
+def test_the_check_simulates_the_policy_and_the_load_of_the_recording(
+    digits_model: Path, tmp_path: Path
+) -> None:
+    """Neither a later release nor the user's settings make a sound simulation fail."""
+    prepare_site(tmp_path)
+    first, _ = publish(tmp_path, [digits_model], settings=["evaluation.num_requests=40"])
+    carry_out(tmp_path)
+    record_requests(tmp_path, digits_model, digest=first.policies["digits-cnn"].digest)
+    before = measure_site(str(tmp_path), "", None).pair.profile.reproduction
+    assert before is not None
+    assert not before.has_failed
+
+    publish(tmp_path, policy_specs={"digits-cnn": "device-only"})
+    carry_out(tmp_path)
+    changed = measure_site(str(tmp_path), "", ["workload.rate_per_s=5000"])
+    assert changed.policy.name == "device-only"
+    assert changed.pair.profile.reproduction == before
+
+
+@pytest.mark.long
 def test_the_scenario_has_the_site_config_and_the_busy_members_and_shows_a_worse_policy(
     digits_model: Path, tmp_path: Path
 ) -> None:
@@ -93,7 +141,9 @@ def test_the_scenario_has_the_site_config_and_the_busy_members_and_shows_a_worse
         fit_site_scenario(tmp_path, "digits")
 
     record_requests(tmp_path, digits_model)
-    found = fit_site_scenario(tmp_path, settings=["workload.deadline_s=0.9"])
+    found = fit_site_scenario(
+        tmp_path, settings=["workload.deadline_s=0.9", "evaluation.num_requests=60"]
+    )
     scenario = found.pair.scenario
     assert [device.name for device in found.devices] == ["busy"]
     assert (

@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 import re
+import shutil
 import subprocess
 import sys
 from html.parser import HTMLParser
 from pathlib import Path
+from typing import Any
 
 import msgspec
 import pytest
@@ -18,6 +20,7 @@ from drlctl.experiments.output.page import as_html
 from drlctl.experiments.output.style import (
     COLUMN_INCHES,
     PAGE_INCHES,
+    PHONE_INCHES,
     PNG_DOTS_PER_INCH,
     write_figure,
 )
@@ -42,6 +45,9 @@ from tests.support.envs.profiles import make_profile, with_files
 from tests.support.experiments.comparisons import make_matchup, make_run
 from tests.support.experiments.records import make_record
 from tests.support.experiments.summaries import NOISE, summary_of, three_seeds
+from tests.support.live.browser import browser
+
+__all__ = ["browser"]
 
 CURVE = b"".join(
     b'{"timesteps":%d,"seconds":1.5,"learned_cost":%f,"heuristic_cost":1.1,"is_best":true}\n'
@@ -161,6 +167,45 @@ def test_readers_find_cost_limits_and_files(reported: RunFolder) -> None:
         assert words in text
 
 
+@pytest.mark.long
+def test_the_page_names_only_files_that_exist(reported: RunFolder, tmp_path: Path) -> None:
+    def list_named(folder: RunFolder) -> set[str]:
+        text = folder.report.read_text().partition("Files of this run")[2]
+        return set(re.findall(r"<dt>(\w+[./]\w*)</dt>", text))
+
+    assert "episodes.csv" in list_named(reported)
+    assert all((reported.path / name).exists() for name in list_named(reported))
+
+    bare = RunFolder(shutil.copytree(reported.path, tmp_path / "bare"))
+    bare.records.unlink()
+    bare.episodes.unlink()
+    write_report(bare)
+    assert list_named(reported) - list_named(bare) == {"records.jsonl", "episodes.csv"}
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("width", [360, 704, 1120])
+def test_a_browser_shows_everything_with_its_source_and_without_scrolling_sideways(
+    reported: RunFolder, browser: Any, width: int
+) -> None:
+    page = browser.new_page(viewport={"width": width, "height": 800})
+    page.goto(reported.report.as_uri())
+
+    overflows = page.locator("html, .scroll").evaluate_all(
+        "all => all.map(one => one.scrollWidth - one.clientWidth)"
+    )
+    assert set(overflows) == {0}
+    titles = page.locator("th:visible").all_inner_texts()
+    assert {"cost", "p99 ms", "95 % interval of the cost"} <= set(titles)
+
+    blocks = page.locator(".table, figure").all()
+    sources = [block.locator(".source").inner_text() for block in blocks]
+    assert sources == [*["LIVE"] * 3, "SIMULATED", *["LIVE"] * 3, "LIVE AND SIMULATED"]
+    timeline = page.get_by_alt_text("Timeline")
+    inches = timeline.evaluate("image => image.naturalWidth") / PNG_DOTS_PER_INCH
+    assert inches == pytest.approx(PHONE_INCHES if width == 360 else PAGE_INCHES)
+
+
 def test_the_cost_is_defined_by_the_scenario() -> None:
     """Terms without a weight are left out; bytes are priced by the MB; every term has words."""
     assert format_cost_definition(
@@ -198,7 +243,7 @@ def test_a_report_can_be_made_again(reported: RunFolder, tmp_path: Path) -> None
     _, (timeline, *_) = make_run_plots(
         reported, load_summary(reported.summary), None, read_records(reported.records)
     )
-    write_figure(tmp_path / "timeline", timeline.draw)
+    write_figure(tmp_path / "timeline", timeline.draw, timeline.source)
     for kind in ("png", "pdf", "svg"):
         assert (tmp_path / f"timeline.{kind}").read_bytes() == (
             reported.plots / f"timeline.{kind}"

@@ -8,14 +8,16 @@ import msgspec
 import numpy as np
 import pytest
 
+from drlctl.agents.tuning.held_out import is_clearly_less
 from drlctl.envs.system import JobReport
 from drlctl.experiments.results.columns import tabulate_arms
 from drlctl.experiments.running.evaluate import EpisodeFailure
 from drlctl.experiments.studies.policies.conclusions import list_caveats, write_headline
 from drlctl.experiments.studies.policies.summarise import split_latency, summarise
-from drlctl.experiments.studies.policies.summary import load_summary
+from drlctl.experiments.studies.policies.summary import Simulator, load_summary
 from drlctl.runtime.errors import InvalidInput
 from drlctl.runtime.messages import Breakdown
+from drlctl.runtime.profiling.reproduction import Reproduction
 from drlctl.runtime.storage.files import encode_json, write_json
 from tests.support.experiments.records import make_record
 from tests.support.experiments.summaries import COSTLIER, INFO, NOISE, summary_of, three_seeds
@@ -155,6 +157,74 @@ def test_a_loss_is_called_one() -> None:
     )
     assert "loses to the best baseline, greedy" in headline
     assert "cost +19.0%" in headline
+
+
+@pytest.mark.parametrize("factor", [1.0002, 0.9998])
+def test_a_difference_that_is_written_as_zero_is_a_tie(factor: float) -> None:
+    nearly = [factor * cost for cost in NOISE]
+    groups = three_seeds("learned", nearly), three_seeds("greedy", NOISE)
+    assert write_headline(summary_of(*groups)).startswith(
+        "learned ties with the best baseline, greedy: cost 0.0% (95 % interval 0.0% to 0.0%)."
+    )
+
+    others = summary_of(*groups, three_seeds("random", COSTLIER), learned=None, reference="random")
+    assert "but not clearly cheaper than" in write_headline(others)
+    costs = np.array([nearly, NOISE])
+    assert not is_clearly_less(*costs)
+    assert not is_clearly_less(*costs[::-1])
+
+
+@pytest.mark.parametrize("simulator", ["compiled", None])
+def test_a_simulation_that_contradicts_the_recording_gives_no_verdict(
+    simulator: Simulator | None,
+) -> None:
+    records = [*three_seeds("learned", NOISE), *three_seeds("edge-only", COSTLIER)]
+    info = msgspec.structs.replace(
+        INFO, learned="learned", reproduction=make_reproduction(0.47, 0.003)
+    )
+    summary = summarise(info, toy_scenario(), tabulate_arms(records), simulator=simulator)
+
+    assert write_headline(summary).startswith(
+        "No verdict, because the simulation does not reproduce the recording: 47.0% of 1,000"
+        " recorded requests were on time, and 0.3% of the simulated ones"
+    )
+    assert summary.comparison is None
+    is_measured = simulator is None
+    assert bool(summary.with_and_without) == is_measured
+    assert (summary.policies["edge-only"].difference is not None) == is_measured
+
+
+@pytest.mark.parametrize(
+    ("on_time_fractions", "latencies_s", "has_failed"),
+    [
+        ((0.9, 0.96), (0.1, 0.1), False),
+        ((0.9, 0.98), (0.1, 0.1), True),
+        ((1.0, 1.0), (0.1, 0.19), False),
+        ((1.0, 1.0), (0.1, 0.21), True),
+        ((1.0, 1.0), (0.004, 0.04), False),
+    ],
+)
+def test_the_tolerances_of_a_simulation_hold_in_both_directions(
+    on_time_fractions: tuple[float, float], latencies_s: tuple[float, float], *, has_failed: bool
+) -> None:
+    for order in (1, -1):
+        reproduction = make_reproduction(*on_time_fractions[::order], *latencies_s[::order])
+        assert reproduction.has_failed == has_failed
+        assert ("does not reproduce" in reproduction.describe()) == has_failed
+
+
+def make_reproduction(
+    recorded: float, simulated: float, recorded_s: float = 0.1, simulated_s: float = 0.1
+) -> Reproduction:
+    return Reproduction(
+        num_requests=1000,
+        recorded_on_time_fraction=recorded,
+        simulated_on_time_fraction=simulated,
+        sampling_error=0.02,
+        recorded_latency_s=recorded_s,
+        simulated_latency_s=simulated_s,
+        deadline_s=0.5,
+    )
 
 
 def test_a_win_over_the_simulators_choice_hides_no_loss() -> None:
