@@ -87,13 +87,23 @@ class InitHistory:
     def has_had_setting(self, setting: str) -> bool:
         """Whether this is the last setting of its key that the site has had from `init`."""
         last = self._record.settings.get(name_key(setting))
-        if last is not None or self._record.is_complete:
-            return last == setting
+        if last is not None:
+            return _mean_the_same(last, setting)
+        if self._record.is_complete:
+            return False
 
         numbers = self._releases.numbers()
         kept = [stored.release for stored in self._releases.read_intact(numbers)]
         has_all_releases = len(kept) == max(numbers, default=0)
         return not has_all_releases or any(has_setting(one.site_config, setting) for one in kept)
+
+
+def _mean_the_same(one: str, other: str) -> bool:
+    """Whether two settings have one value, as 500ms and 0.5s have."""
+    try:
+        return apply_settings("", [one]) == apply_settings("", [other])
+    except InvalidConfig:  # a reset, or a setting that is valid only beside others
+        return one == other
 
 
 def name_key(setting: str) -> str:

@@ -57,6 +57,7 @@ def test_only_the_changed_arguments_of_a_command_count() -> None:
     assert "keeps its released settings in place of workload.max_similarity=1" in start(*FIRST)
     start()
     start(*FIRST)
+    start(*FIRST, "--slo", "0.5s")  # the same value as at first
     assert (read_limits(), ReleaseFolder(SITE).numbers()) == (LATER, [1, 2])
 
     for slo, seconds in (("1s", "1.0"), ("500ms", "0.5")):
