@@ -11,8 +11,8 @@ the cloud. The site's configuration is a scenario as text, and comes with each r
        makes it anew, in the same process.
     4. If a later release changes the settings, the node's release loader
        (runtime/node/workers/release_loader.py) applies them in place.
-    5. If a membership gives an edge its first cloud or takes its last, the node finishes its
-       requests, and the whole process starts again.
+    5. If a membership changes the servers that `drlctl up` has listed for a device, the node
+       finishes its requests, and the whole process starts again.
     6. On SIGTERM the node finishes its requests. An ephemeral machine then leaves the site.
 """
 
@@ -255,13 +255,7 @@ class SiteConfigurator:
     read_limits = staticmethod(read_limits)
 
     def follow_membership(self) -> None:
-        """Start again if the new membership calls for it.
-
-        It does if an edge gets its first cloud or loses its last one, or if the listed servers of a
-        device change.
-
-        A dismissed machine only stops.
-        """
+        """Start again if the listed servers of a device change. A dismissed machine only stops."""
         if self._member.is_dismissed:
             self._stop_node()
             return
@@ -269,9 +263,7 @@ class SiteConfigurator:
         listed = tuple(
             address for address in self._machine.options.servers or () if address in self.upstreams
         )
-        has_cloud = self.config.tier == "edge" and bool(self.upstreams)
-        has_changed = (listed, has_cloud) != (self.config.other_edges, bool(self.config.upstream))
-        if has_changed and not self.has_stopped_node:
+        if listed != self.config.other_edges and not self.has_stopped_node:
             log_state("the node starts again", {"reason": "its servers have changed"})
             self._stop_node()
 

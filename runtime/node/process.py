@@ -44,6 +44,7 @@ from drlctl.runtime.core.device.ledger import Ledger, load_ledger, save_ledger
 from drlctl.runtime.core.device.machine import DeviceMachine
 from drlctl.runtime.core.events import Event, Instruction
 from drlctl.runtime.core.peers.cloud_choice import CloudChoice
+from drlctl.runtime.core.peers.connection import Connection
 from drlctl.runtime.core.permissions import Permissions
 from drlctl.runtime.core.policy import Fallback, PolicyStore
 from drlctl.runtime.errors import DrlctlError, InvalidImage, PeerLost, SystemFailure
@@ -277,7 +278,7 @@ class NodeLoop:
         self._config = config
         self._on_outcome = self._configurator.on_outcome
         self._sockets.silence_s = config.topology.silence_s
-        configure_machine(self.machine, config, self._dependencies, self._releases.full_reference_s)
+        self._configure_machine()
 
         self._links = EmulatedLinks(config)
         self._links.throttle(self.machine.node.throttle_bytes_per_s)
@@ -292,6 +293,13 @@ class NodeLoop:
                 self._tell_edges()
         self._start_discovery()
         log_state("the node has applied other settings", {})
+
+    def _configure_machine(self) -> None:
+        config = self._config
+        if config.tier == "edge":  # it may have got or lost its cloud since the start
+            up = self.machine.node.peers.up
+            config = replace(config, upstream="" if up is None else up.name.decode())
+        configure_machine(self.machine, config, self._dependencies, self._releases.full_reference_s)
 
     def _start_saver(self, stack: ExitStack) -> None:
         """Start the thread that writes the ledger to the disk."""
@@ -389,13 +397,29 @@ class NodeLoop:
         ends = self._sockets.redirect(
             "controller", self._config.controller.encode(), self._configurator.controller
         )
-        up = self.machine.node.peers.up
-        if self._config.tier == "edge" and up is not None:
-            cloud = self._clouds.choose(self._configurator.upstreams, at_s, works=up.takes_work)
-            ends += self._sockets.redirect("up", up.name, cloud)
-
         for event in ends:
             self._handle(event)
+        if self._config.tier == "edge":
+            self._follow_clouds(self._configurator.upstreams, at_s)
+
+    def _follow_clouds(self, addresses: tuple[str, ...], at_s: float) -> None:
+        """Connect an edge to one of these clouds. It keeps serving if it gets or loses all."""
+        peers = self.machine.node.peers
+        if addresses and peers.up is None:
+            topology = self._config.topology
+            name = addresses[0].encode()
+            bytes_of = self._dependencies.bytes_of
+            peers.reset(Connection(topology.telemetry_period_s, topology.silence_s, name, bytes_of))
+            self._configure_machine()
+        if (up := peers.up) is None:
+            return
+
+        cloud = self._clouds.choose(addresses, at_s, works=up.takes_work)
+        for event in self._sockets.redirect("up", up.name, cloud):
+            self._handle(event)  # it fails the attempts that the former cloud has
+        if not addresses:
+            peers.reset(None)
+            self._configure_machine()
 
     def _drop_revoked(self, at_s: float) -> None:
         """Let a server drop the requests of the members whose keys have been revoked."""

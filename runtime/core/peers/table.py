@@ -325,6 +325,10 @@ class Peers:
     """The peers of one node."""
 
     def __init__(self, up: Connection | None = None) -> None:
+        self.reset(up)
+
+    def reset(self, up: Connection | None) -> None:
+        """Forget all peers, and have only this one. None of them may still have sent attempts."""
         self.upstream = Peer(up) if up is not None else None
         """The peer that gets the stages of the next tier; None on the topmost node."""
         self.up = up

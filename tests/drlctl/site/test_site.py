@@ -99,6 +99,14 @@ def test_machines_join_serve_without_the_controller_and_are_removed(tmp_path: Pa
             "big",
         ]
         assert "refused a connection" not in (edge / "log").read_text()
+
+        assert run_cli("token", "revoke", "--member", "big", env=environment(edge)).returncode == 0
+        until(lambda: not computes(client, "fp32 x2 d2-e5"), LIMIT_S)
+        assert computes(client, "fp32 x2 d2-e7")
+        assert "starts again" not in (edge / "log").read_text()
+        until(
+            lambda: "cannot connect" not in run_cli("status", env=environment(edge)).stdout, LIMIT_S
+        )
         assert "prediction  7" in run_cli("infer", str(SEVEN), env=environment(device)).stdout
         assert (
             "send them from a device" in run_cli("infer", str(SEVEN), env=environment(edge)).stderr
@@ -111,7 +119,6 @@ def test_machines_join_serve_without_the_controller_and_are_removed(tmp_path: Pa
         status = json.loads(run_cli("status", "--json", env=environment(edge)).stdout)
         assert [node["name"] for node in status["processes"]["controller"]["rollout"]["nodes"]] == [
             "box",
-            "big",
         ]
         until(lambda: "was removed" in (device / "log").read_text(), LIMIT_S)
         until(lambda: not computes(client, "fp32 x2 d2-e7"), LIMIT_S)
