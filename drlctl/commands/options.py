@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import shlex
 import string
 from collections.abc import Iterable, Sequence
 from fractions import Fraction
@@ -428,9 +427,9 @@ def _is_number(text: str) -> bool:
     return text.replace(".", "", 1).isdecimal()
 
 
-def as_options(settings: Sequence[str] | None) -> str:
-    """` --set KEY=VALUE` for each setting, to follow the scenario in a suggested command."""
-    return "".join(f" --set {shlex.quote(setting)}" for setting in settings or ())
+def as_options(settings: Sequence[str] | None) -> list[str]:
+    """`--set KEY=VALUE` for each setting, to follow the scenario in a suggested command."""
+    return [word for setting in settings or () for word in ("--set", setting)]
 
 
 def read_classes(path: Path) -> tuple[str, ...]:

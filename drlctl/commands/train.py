@@ -32,6 +32,7 @@ from drlctl.commands.rollout_text import follow_order
 from drlctl.commands.site_scenario import measure_site
 from drlctl.commands.targets import prepare_targets
 from drlctl.console.output import ProgressLine, note, print_json, print_text
+from drlctl.runtime.host.advice import quote
 
 if TYPE_CHECKING:
     from drlctl.workflows.training.measured_site import MeasuredSite
@@ -169,7 +170,7 @@ def command(
         decisions = tuple(
             measured_site.keep_allowed(pack_pretrained_bundle(measured_site.reference, chosen))
         )
-        next_command = f"release --site {scenario}" if scenario else "release"
+        next_command = "next: drlctl release"
     note(
         *describe_training_gaps(chosen),
         "-n sets the length of the training, and --seeds 5 shows its variance",
@@ -226,19 +227,17 @@ def _require_extras(*, tensorboard: bool, ray: str) -> None:
 def _suggest_command(
     scenario: str, settings: list[str] | None, profile: Path | None, *, is_table: bool
 ) -> str:
-    """The command that tries the new policy in its scenario, without `drlctl` and --bundle.
+    """The line with the command that tries the new policy in its scenario, without --bundle.
 
     `is_table` says whether the profile was made from a table of measurements.
     """
-    scenario_and_settings = f"{scenario or 'congested'}{as_options(settings)}"
+    scenario_and_settings = [scenario or "congested", *as_options(settings)]
     if not is_table:
-        return f"up {scenario_and_settings}"
+        return f"next: drlctl up {quote(*scenario_and_settings)}"
 
     # A table has no network to serve, and may lack the tier of a default baseline.
-    simulation = "evaluate --simulated --policy queue-price-tuned"
-    if profile:
-        simulation += f" --profile {profile}"
-    return f"{simulation} {scenario_and_settings}"
+    arguments = [*(["--profile", profile] if profile else []), *scenario_and_settings]
+    return f"next: drlctl evaluate --simulated --policy queue-price-tuned {quote(*arguments)}"
 
 
 def _conclude(
@@ -271,8 +270,10 @@ def _conclude(
         _print_json(training, results, best if is_offered else None)
     elif is_offered:
         if site is None and not training.profile.table:
-            print_text(f"to deploy it without emulation: drlctl up --bundle {best.bundle}")
-        print_text(f"next: drlctl {next_command} --bundle {best.bundle}")
+            print_text(
+                f"to deploy it without emulation, run: drlctl up --bundle {quote(best.bundle)}"
+            )
+        print_text(f"{next_command} --bundle {quote(best.bundle)}")
     else:
         print_text(
             "The new policy is not clearly better than the one in use, so there is nothing to"

@@ -15,6 +15,7 @@ from drlctl.experiments.running.evaluate import EpisodeFailure
 from drlctl.experiments.running.sim_to_live import SimToLive
 from drlctl.experiments.studies.policies.goals import GoalRow
 from drlctl.runtime.errors import InvalidInput
+from drlctl.runtime.host.advice import quote
 from drlctl.runtime.messages import Decision
 from drlctl.runtime.profiling.reproduction import Reproduction, forbids_verdict
 from drlctl.runtime.storage.files import read_json
@@ -201,7 +202,7 @@ def select_heuristics(names: Iterable[str], learned: str | None) -> list[str]:
 
 def load_summary(path: Path) -> Summary:
     """Read summary.json. Raises InvalidInput if it is missing, corrupt or of another schema."""
-    fix = f"write it again with `drlctl evaluate --report {path.parent}`"
+    fix = f"write it again with `drlctl evaluate --report {quote(path.parent)}`"
     summary = read_json(path, Summary, "a summary of `drlctl evaluate` or `drlctl demo`", fix=fix)
     if summary.schema != SCHEMA:
         raise InvalidInput(f"{path} has schema {summary.schema}, expected {SCHEMA}; {fix}")
