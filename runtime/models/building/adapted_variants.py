@@ -19,6 +19,7 @@ from drlctl.runtime.artifacts.examples import Examples
 from drlctl.runtime.artifacts.manifest import Manifest, VariantInput
 from drlctl.runtime.artifacts.reading import BOXES, CLASS, LOGITS, TENSORS
 from drlctl.runtime.errors import InvalidModel
+from drlctl.runtime.inference.boxes import Size, list_yolo_cells
 from drlctl.runtime.inference.own_inputs import OwnInputs, is_channels_last
 from drlctl.runtime.messages import TensorSpec
 from drlctl.runtime.models.graph.basics import append_node
@@ -32,8 +33,8 @@ from drlctl.runtime.models.graph.staged_graph import StagedGraph, read_tensor_sp
 from drlctl.runtime.models.spec.zoo import OtherModel
 from drlctl.runtime.transport.codecs.raw import format_specs
 
-COORDINATE_AXES = {"yolov8": -2, "yolov8-rows": -1, "yolov5": -1, "rows": -1}
-"""Layouts of boxes with one table -> its axis that begins with four coordinates in pixels.
+COORDINATE_AXES = {"yolov8": -2, "yolov8-rows": -1, "yolov5": -1, "yolox": -1, "rows": -1}
+"""Layouts of boxes with one table -> its axis that begins with four coordinates.
 
 Zeros along the other axis are no objects.
 """
@@ -177,15 +178,46 @@ def _restore_coordinates(
     found = read_tensor_spec(table, table.name)
     axis = COORDINATE_AXES[layout]
     candidate_axis = -1 if axis == -2 else -2
-    gains = np.ones(found.shape[axis], found.dtype)
-    gains[:4] = np.tile(np.divide(manifest.frame[1::-1], preprocessing.input.shape[:1:-1]), 2)
     expected = manifest.variants[manifest.full_variant].outputs[-1][index]
     pads = np.zeros(2 * len(found.shape), np.int64)  # the last half is for the ends of the axes
     pads[candidate_axis] = max(0, expected.shape[candidate_axis] - found.shape[candidate_axis])
     model.graph.value_info.append(table)
-    scaled = append_node(model, "Mul", table.name, np.expand_dims(gains, candidate_axis))
+
+    full_size = manifest.frame.height, manifest.frame.width
+    size = preprocessing.input.shape[2], preprocessing.input.shape[3]
+    if layout == "yolox":
+        scaled = _move_to_full_grid(model, table.name, found, size, full_size)
+    else:
+        gains = np.ones(found.shape[axis], found.dtype)
+        gains[:4] = np.tile(np.divide(full_size, size)[::-1], 2)
+        scaled = append_node(model, "Mul", table.name, np.expand_dims(gains, candidate_axis))
+
     table.name = append_node(model, "Pad", scaled, pads)
     table.type.tensor_type.shape.dim[candidate_axis].dim_value += pads[candidate_axis]
+
+
+def _move_to_full_grid(
+    model: onnx.ModelProto, table: str, found: TensorSpec, size: Size, full_size: Size
+) -> str:
+    """Make each of YOLOX's boxes relative to the cell that its row has at the full size.
+
+    A row has the centre's offset from its cell, and the logarithm of the size, both in strides.
+    """
+    cells = list_yolo_cells(size)
+    full_cells = list_yolo_cells(full_size)[: len(cells)]
+    if len(cells) != found.shape[-2] or len(full_cells) < len(cells):
+        raise InvalidModel(f"its {found.shape[-2]} boxes do not fit the grids of a smaller YOLOX")
+
+    gains = cells[:, 2:] / full_cells[:, 2:] * np.divide(full_size, size)[::-1]
+    factors = np.hstack([gains, np.ones_like(gains)])
+    shifts = np.hstack([cells[:, :2] * gains - full_cells[:, :2], np.log(gains)])
+
+    def select_columns(start: int, stop: int) -> str:
+        return append_node(model, "Gather", table, np.arange(start, stop), axis=-1)
+
+    scaled = append_node(model, "Mul", select_columns(0, 4), factors.astype(found.dtype))
+    boxes = append_node(model, "Add", scaled, shifts.astype(found.dtype))
+    return append_node(model, "Concat", boxes, select_columns(4, found.shape[-1]), axis=-1)
 
 
 def _check_outputs(outputs: Sequence[onnx.ValueInfoProto], expected: Sequence[TensorSpec]) -> None:

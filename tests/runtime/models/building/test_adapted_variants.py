@@ -8,16 +8,19 @@ from pathlib import Path
 from typing import Any
 
 import numpy as np
+import onnx
+import onnxruntime
 import pytest
 
-from drlctl.runtime.artifacts.reading import softmax
+from drlctl.runtime.artifacts.reading import Reading, softmax
 from drlctl.runtime.errors import InvalidConfig, InvalidModel, InvalidTensor
 from drlctl.runtime.host.progress import ignore_progress
-from drlctl.runtime.inference.boxes import find_objects
+from drlctl.runtime.inference.boxes import find_objects, read_candidates
 from drlctl.runtime.inference.engine import Engine
 from drlctl.runtime.inference.own_inputs import OwnInputs
 from drlctl.runtime.models.build import ensure_model
 from drlctl.runtime.models.building import measure
+from drlctl.runtime.models.building.adapted_variants import _move_to_full_grid
 from drlctl.runtime.models.spec.options import ModelOptions
 from drlctl.runtime.models.spec.settings import Settings
 from drlctl.runtime.transport.codecs.raw import make_tensor_spec
@@ -177,6 +180,22 @@ def test_boxes_are_in_the_coordinates_of_the_full_model(tmp_path: Path, variant:
         np.testing.assert_allclose(
             find_objects(outputs, manifest.reading, (32, 32)), [[8, 12, 24, 20, 2, 0.9]], atol=1e-3
         )
+
+
+def test_a_smaller_yolox_has_its_boxes_in_the_full_grid(tmp_path: Path) -> None:
+    """The input has half of the full model's 128 x 256 pixels."""
+    rows = np.random.default_rng(0).uniform(0.1, 1, (1, 168, 7)).astype(np.float32)
+    model = onnx.load(write(tmp_path, "(float[1,168,7] x) => (float[1,168,7] y) { y = Relu(x) }"))
+    model.graph.output[0].name = _move_to_full_grid(
+        model, "y", make_tensor_spec(rows), (64, 128), (128, 256)
+    )
+    (moved,) = onnxruntime.InferenceSession(model.SerializeToString()).run(None, {"x": rows})
+
+    reading = Reading(outputs=(0,), boxes="yolox")
+    padded = np.pad(moved, ((0, 0), (0, 672 - 168), (0, 0)))
+    found, _ = read_candidates([padded], reading, (128, 256), min_confidence=0.0)
+    small, _ = read_candidates([rows], reading, (64, 128), min_confidence=0.0)
+    np.testing.assert_allclose(found, small * [2, 2, 2, 2, 1, 1], atol=1e-3)
 
 
 def test_an_added_model_keeps_its_preprocessing_and_sends_only_its_outputs(tmp_path: Path) -> None:
