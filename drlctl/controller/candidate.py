@@ -10,7 +10,7 @@ canary.
 from __future__ import annotations
 
 import math
-from collections.abc import Collection
+from collections.abc import Collection, Iterator
 
 from msgspec.structs import replace
 
@@ -20,11 +20,14 @@ from drlctl.envs.cost.comparison import RequestComparer
 from drlctl.policy.model_policy import ModelPolicy
 from drlctl.runtime.artifacts.release import StoredRelease
 from drlctl.runtime.messages import ANSWERED, DecisionOrigin, Ended, Outcome, ReleaseRef
+from drlctl.runtime.messages.verdict import format_slo
 from drlctl.site.releases import RolloutMode
-from drlctl.site.site_config import parse_site_config
+from drlctl.site.site_config import list_changes, parse_site_config
 
 NO_REQUESTS_S = 5.0
 """Time without a request from a device after which a canary reports that it waits for it."""
+DESCRIBED_KEYS = ("model", "other_models", "workload.deadline_s")
+"""The settings whose changes have their own words."""
 FAILURES_OF_POLICY = ("no_decision", "bad_decision", "late_decision", "peer_lost")
 """The reasons for which the fallback replaces a decision.
 
@@ -67,6 +70,44 @@ class LoadedRelease:
         return None
 
 
+def describe_changes(before: LoadedRelease, after: LoadedRelease) -> list[str]:
+    """What a release changes, in a few words for each model, policy, setting and move."""
+    changes = []
+    slos_s = [each.scenario.workload.deadline_s for each in (before, after)]
+    if slos_s[0] != slos_s[1]:
+        changes.append(f"SLO: {format_slo(slos_s[0])} -> {format_slo(slos_s[1])}")
+
+    for model in before.policies | after.policies:
+        changes += _describe_model(model, before, after)
+
+    settings = list_changes(before.release.site_config, after.release.site_config)
+    changes += [line for key, line in settings.items() if key not in DESCRIBED_KEYS]
+
+    old_moves, new_moves = before.release.moves, after.release.moves
+    changes += [f"{one.source} moves to {one.target}" for one in new_moves if one not in old_moves]
+    changes += [f"{one.source} no longer moves" for one in old_moves if one not in new_moves]
+
+    digests = [[policy.digest for policy in each.policies.values()] for each in (before, after)]
+    if not changes and digests[0] != digests[1]:
+        return ["the policy's cost model"]
+    return changes
+
+
+def _describe_model(model: str, before: LoadedRelease, after: LoadedRelease) -> Iterator[str]:
+    old, new = before.policies.get(model), after.policies.get(model)
+    if old is None or new is None:
+        yield f"{model} is {'added' if old is None else 'removed'}"
+        return
+
+    old_version, new_version = (each.release.versions.get(model) for each in (before, after))
+    if old_version != new_version:
+        yield f"version of {model}: {old_version} -> {new_version}"
+    if old.name != new.name:
+        yield f"policy of {model}: {old.name} -> {new.name}"
+    elif old.trained_at != new.trained_at:
+        yield f"another trained agent for {model}"
+
+
 class Candidate:
     """A release that should replace `present`.
 
@@ -86,6 +127,7 @@ class Candidate:
         self.loaded = loaded
         self.number = loaded.release.number
         self.name = f"release {self.number}"
+        self.changes = describe_changes(present, loaded)
         before = present.release.versions
         after = loaded.release.versions
         # A named policy is a heuristic, class or agent that decides in place of the policy's

@@ -94,7 +94,7 @@ CLOUD_SILENT_S = 2.0
 That is before an edge switches by itself, so edges and jobs agree.
 """
 MAX_KEPT_BYTES = 4096
-"""Most bytes of a report for each of its observations; 1,000 is usual.
+"""Most bytes of a report for each of its requests; 1,000 is usual.
 
 The observations of a larger report are dropped, so that they cannot fill the memory.
 """
@@ -255,8 +255,7 @@ class Daemon:
         # When it last closed a connection for lack of descriptors.
         self._supervisor.limited_at_s["files"] = router.guard.displaced_at_s
         self._follow_members(router)
-        if self._ticked_at_s - self._started_at_s > SILENT_S:  # the nodes have had time to connect
-            self._supervisor.tell_problems(self._ticked_at_s)
+        self._supervisor.tell_problems(self._ticked_at_s)
         self._releases.check()
         self._releases.save()
 
@@ -380,7 +379,7 @@ class Daemon:
         if num_tensors:
             self._refuse_unexpected(router, peer, message, num_tensors)
         elif isinstance(message, DeviceReport):
-            is_large = num_bytes > MAX_KEPT_BYTES * (1 + len(message.origins))
+            is_large = num_bytes > MAX_KEPT_BYTES * (1 + len(message.ended))
             self._read(sender, replace(message, origins=()) if is_large else message)
             self._answer_report(router, sender, message)
         elif isinstance(message, NodeReport):

@@ -7,9 +7,21 @@ from collections.abc import Mapping
 import msgspec
 
 from drlctl.envs.cost.model import CostModel
-from drlctl.policy.model_policy import ModelPolicy
+from drlctl.policy.model_policy import PRETRAINED, TRAINED, ModelPolicy
 from drlctl.runtime.core.placement import describe_placement
-from drlctl.runtime.messages import Decision
+from drlctl.runtime.messages import DecidedBy, Decision, Reason
+
+STAND_INS: dict[Reason, str] = {
+    "drift": "the queue-price heuristic (drift)",
+    "no_decision": "the fallback (the policy failed)",
+    "bad_decision": "the fallback (the policy's choice was not allowed)",
+    "late_decision": "the fallback (the policy was too slow)",
+    "no_policy": "the fallback (no policy)",
+    "peer_lost": "failover (server lost)",
+    "overdue": "failover (response overdue)",
+    "refused": "failover (refused)",
+}
+"""Who decides in place of a policy, for each reason."""
 
 
 class DecisionText(msgspec.Struct, frozen=True):
@@ -18,6 +30,19 @@ class DecisionText(msgspec.Struct, frozen=True):
     place: str
     """The tiers that compute."""
     detail: str
+
+
+def describe_decider(decided_by: DecidedBy, reason: Reason, policy_name: str) -> str:
+    """The policy, heuristic or client that has taken a decision. The name may be unknown."""
+    if decided_by in ("client", "controller"):
+        return "the client"
+    if decided_by == "nobody":
+        return "nobody"
+    if decided_by == "fallback":
+        return STAND_INS.get(reason, "the fallback")
+
+    titles = {PRETRAINED: "the pretrained policy", TRAINED: "the trained agent"}
+    return titles.get(policy_name, f"the policy {policy_name}".strip())
 
 
 def describe_reported(

@@ -103,6 +103,12 @@ class Request(NamedTuple):
     basis: DecisionBasis | None
     """None if there was no observation, or if the controller does not have the device's policy."""
 
+    def find_policy_name(self, model: str) -> str:
+        """The name of its release's policy for a model; empty if that is unknown."""
+        if self.basis is not None:
+            return self.basis.policy.name
+        return "" if self.setup is None else self.setup.policy_names.get(model, "")
+
 
 class Point(msgspec.Struct, frozen=True, kw_only=True):
     """A point of the timeline: the site's state, and the requests reported shortly before."""
@@ -153,6 +159,7 @@ class Event(msgspec.Struct, frozen=True):
 
     unix_s: float
     text: str
+    details: str
 
 
 class FairLog(Generic[T]):
@@ -345,9 +352,9 @@ class History:
             latencies_s=find_percentiles_s(own),
         )
 
-    def note(self, text: str, device: str = "") -> None:
+    def note(self, text: str, device: str = "", details: str = "") -> None:
         """An event has happened. `device`: the one that has caused it, if any."""
-        self.events.add(device, Event(time.time(), text))
+        self.events.add(device, Event(time.time(), text, details))
 
     def list_recent(self) -> tuple[list[Request], float]:
         """The recent requests, the newest first, and the time that they cover.
@@ -425,10 +432,5 @@ class History:
 
 
 def _find_setup(loaded: LoadedRelease, slo_s: float) -> Setup:
-    """A release's setup. Its digests would not do, because they change with any cost model."""
-    policies = []
-    for model, policy in loaded.policies.items():
-        provenance = policy.bundle.manifest.provenance
-        is_trained = provenance.timesteps > 0 and not policy.policy_spec
-        policies.append((model, policy.name, provenance.created_at if is_trained else ""))
+    policies = [(model, each.name, each.trained_at) for model, each in loaded.policies.items()]
     return Setup(slo_s, tuple(policies))

@@ -1,4 +1,4 @@
-"""Detects a node that keeps restarting, and two machines that share one key.
+"""The starts of machines: their usual stages, frequent restarts, and two machines with one key.
 
 Each report has the id of its process, called its instance. A new id means a restart. An earlier id
 that comes back means that two processes run at once. `Holdings` keeps one Starts for each key.
@@ -7,14 +7,18 @@ that comes back means that two processes run at once. `Holdings` keeps one Start
 from __future__ import annotations
 
 import math
-from collections.abc import Iterator
+from collections.abc import Collection, Iterator
 from dataclasses import dataclass, field
+
+from msgspec.structs import replace
 
 from drlctl.monitoring.health import blame
 from drlctl.runtime.host.advice import quote
 from drlctl.runtime.messages import IDLE_PERIOD_S, NodeReport
 from drlctl.runtime.messages.health import Problem
 
+NOT_LOADED = "does not yet run release"
+"""The start of a fault of the kind `release`, after the node's name."""
 RESTARTS_S, MAX_RESTARTS = 900.0, 3
 """MAX_RESTARTS restarts within RESTARTS_S are a problem.
 
@@ -23,6 +27,47 @@ A restart that comes with another release, as after an update of the machine, do
 OVERLAP_S = 5.0
 """The last report of an ended process may arrive so much later than the first of the next."""
 MAX_KEPT = 8
+LOADING_S = 60.0
+"""Time for a machine to report and to load its release, from when the controller learns of it."""
+CONNECTING_S = 10.0
+"""Time after that for it to reach its servers."""
+
+
+class StartingMachines:
+    """Tells the stages of a start from faults. Only `mark` is for any thread."""
+
+    def __init__(self) -> None:
+        self._known_at_s: dict[str, float] = {}
+        """Machine -> when it first reported or had a problem."""
+        self._loaded_at_s: dict[str, float] = {}
+        """Machine -> when it first ran a release."""
+
+    def hear(self, report: NodeReport, at_s: float) -> None:
+        """Take in a report."""
+        if report.release.present:
+            self._loaded_at_s.setdefault(report.name, at_s)
+
+    def follow(self, names: Collection[str], at_s: float) -> None:
+        """These machines report or have a problem. All others are forgotten."""
+        self._known_at_s = {name: self._known_at_s.get(name, at_s) for name in names}
+        self._loaded_at_s = {
+            name: since_s for name, since_s in self._loaded_at_s.items() if name in names
+        }
+
+    def mark(self, problem: Problem, at_s: float) -> Problem:
+        """The problem, marked if every start has it."""
+        name = problem.machine
+        loaded_at_s = self._loaded_at_s.get(name)
+        if loaded_at_s is not None:
+            is_connecting = problem.kind == "link" and at_s < loaded_at_s + CONNECTING_S
+            return replace(problem, is_starting=is_connecting)
+
+        if at_s >= self._known_at_s.get(name, at_s) + LOADING_S:
+            return problem
+        if problem.kind == "down":  # its advice is for a machine that is gone
+            return Problem("down", name, f"{name} has not reported yet", is_starting=True)
+        is_loading = problem.text.startswith(f"{name} {NOT_LOADED}")
+        return replace(problem, is_starting=is_loading or problem.kind == "link")
 
 
 @dataclass(slots=True)

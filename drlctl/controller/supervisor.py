@@ -39,6 +39,7 @@ from drlctl.controller.limits import NOT_FOLLOWED, REASONS, TOLD_S
 from drlctl.controller.metrics import Metrics
 from drlctl.controller.recorder import Recorded, Recorder
 from drlctl.controller.roster import ReportingDevice, Sender
+from drlctl.controller.starts import NOT_LOADED, StartingMachines
 from drlctl.controller.votes import MAX_PAIRS, NUM_PAIRS
 from drlctl.envs.cost.speeds import read_reported_speeds
 from drlctl.monitoring.health import blame, judge_node
@@ -69,6 +70,8 @@ MAX_LAG_S = 60.0
 """Most extra time before a silent device is forgotten, while reports wait to be read."""
 MAX_NAMED = 3
 """Most nodes that a message lists by name."""
+MAX_CHANGES = 8
+"""Most changes of a release that an event lists."""
 STUCK_S = 300.0
 """After this time, a waiting candidate is a problem, and so is a node that lacks the release."""
 GUARDED_S = 900.0
@@ -114,6 +117,7 @@ class Supervisor:
         self.devices: dict[str, ReportingDevice] = {}
         """The devices that send reports, by `Sender.device_id`."""
         self.history = History(loaded, self._find_slo_s())
+        self.history.note(f"the controller has started with release {loaded.release.number}")
         self.limited_at_s = dict.fromkeys(REASONS, -math.inf)
         """When the controller last reached each of its limits."""
         self._advanced_at_s = -math.inf
@@ -132,8 +136,7 @@ class Supervisor:
         """The time of the last `offer`."""
         self._told: dict[tuple[str, str], str] = {}
         """Machine and topic of each problem in the log -> its sentence."""
-        self._started = {"controller"}
-        """The machines that have reported without a problem."""
+        self._starting = StartingMachines()
         self.outer_problems: Sequence[Problem] = ()
         """The problems of the site's members and connections, which the daemon sets."""
 
@@ -169,7 +172,7 @@ class Supervisor:
     def _describe_progress(self, candidate: Candidate) -> str:
         if candidate.canary is None:
             late = [node.name for node in self.holdings.list_lacking(candidate.number)]
-            waiting = f": waiting for {_join_names(late)}" if late else ""
+            waiting = f": waiting for {join_names(late)}" if late else ""
             return f"{candidate.name} is being fetched{waiting}"
 
         text = (
@@ -179,7 +182,7 @@ class Supervisor:
         if not self.devices:
             return f"{text}; waiting for a device"
         if candidate.silent:
-            return f"{text}; waiting for requests on {_join_names(candidate.silent)}"
+            return f"{text}; waiting for requests on {join_names(candidate.silent)}"
         return text
 
     @property
@@ -222,11 +225,11 @@ class Supervisor:
                 and not report.release.error
                 and (is_starting or at_s - self._used_at_s > STUCK_S)
             ):
-                text = (
-                    f"does not yet run release {number}; if that lasts, check its link and its log"
-                )
+                text = f"{NOT_LOADED} {number}; if that lasts, check its link and its log"
                 problems.append(blame("release", name, text))
-        return [*problems, *self._find_unreached(nodes)]
+
+        problems += self._find_unreached(nodes)
+        return [self._starting.mark(problem, at_s) for problem in problems]
 
     def _is_stuck(self, candidate: Candidate, at_s: float) -> bool:
         """Whether STUCK_S have passed since the offer, and since the canary last had a request."""
@@ -262,23 +265,21 @@ class Supervisor:
     def tell_problems(self, at_s: float) -> None:
         """Put the beginning and the end of each problem into the log and on the page.
 
-        The stages of a start are no warnings.
+        The stages of a start are left out, unless they last too long.
         """
+        problems = self.find_problems(at_s)
+        heard = self.holdings.list_heard()
+        self._starting.follow(heard | {each.machine for each in problems}, at_s)
+
         before = self._told
         self._told = {
-            (problem.machine, problem.topic): problem.text for problem in self.find_problems(at_s)
+            (each.machine, each.topic): each.text
+            for each in problems
+            if not each.is_starting or (each.machine, each.topic) in before
         }
-        heard = self.holdings.list_heard()
-        self._started |= heard - {machine for machine, _ in self._told}
         for machine, topic in self._told.keys() - before.keys():
-            is_starting = machine not in self._started and topic in ("down", "release", "link")
-            self._tell(
-                "problem detected",
-                "problem",
-                self._told[machine, topic],
-                "info" if is_starting else "warning",
-                machine,
-            )
+            text = self._told[machine, topic]
+            self._tell("problem detected", "problem", text, "warning", machine)
 
         for machine, topic in before.keys() - self._told.keys():
             is_back = topic == "down" and machine in heard
@@ -332,6 +333,7 @@ class Supervisor:
     def _update_holdings(
         self, sender: Sender, report: NodeReport, at_s: float, pause_s: float = 0.0
     ) -> None:
+        self._starting.hear(report, at_s)
         node_id = sender.device_id if sender.bound_name else report.name
         if not self.holdings.read(
             node_id, sender.connection, report, at_s, at_s + pause_s + SILENT_S
@@ -368,7 +370,7 @@ class Supervisor:
                 self._fail(
                     self._candidate,
                     "withdrawn",
-                    f"on {_join_names(killed)}, {KILLS.format(self._candidate.number)}",
+                    f"on {join_names(killed)}, {KILLS.format(self._candidate.number)}",
                 )
         elif (
             self._previous is not None
@@ -377,7 +379,7 @@ class Supervisor:
         ):
             back = Candidate(self._previous, self.loaded, "back")
             self._use(back)
-            self._fail(back, "in use again", f"on {_join_names(killed)}, {KILLS.format(number)}")
+            self._fail(back, "in use again", f"on {join_names(killed)}, {KILLS.format(number)}")
 
     def _fail(self, candidate: Candidate, result: str, reason: str) -> None:
         self._end(candidate, result, reason, "warning")
@@ -547,7 +549,8 @@ class Supervisor:
             return
         if candidate.needs_fetching:
             self.holdings.begin_waiting()
-            self._tell("a candidate is being fetched", "release", candidate.name)
+            log_state("a candidate is being fetched", {"release": candidate.name})
+            self.history.note(f"the nodes are fetching {candidate.name}")
         else:
             self._begin(candidate)
 
@@ -584,7 +587,9 @@ class Supervisor:
         """
         if candidate.mode == "trial":
             candidate.begin_canary()
-            self._tell("canary started", "release", candidate.name)
+            log_state("canary started", {"release": candidate.name})
+            details = _list_details("Proposed changes", candidate.changes)
+            self.history.note(f"the canary of {candidate.name} has started", details=details)
         else:
             self._use(candidate)
             self._end(
@@ -627,7 +632,8 @@ class Supervisor:
     def _end(self, candidate: Candidate, result: str, reason: str, level: str = "info") -> None:
         self._last_verdict = f"{candidate.name} is {result}: {reason}"
         self._candidate = None
-        self.history.note(self._last_verdict)
+        title = "Changes" if self.loaded is candidate.loaded else "Proposed changes"
+        self.history.note(self._last_verdict, details=_list_details(title, candidate.changes))
         log_state(f"a candidate is {result}", {"release": candidate.name, "reason": reason}, level)
 
     def _tell(
@@ -638,7 +644,16 @@ class Supervisor:
         self.history.note(f"{text}: {value}", device)
 
 
-def _join_names(names: Sequence[str]) -> str:
+def _list_details(title: str, changes: Sequence[str]) -> str:
+    """The changes of a release, as a line below its event."""
+    shown = list(changes[:MAX_CHANGES]) or ["none"]
+    if len(changes) > MAX_CHANGES:
+        shown.append(f"and {len(changes) - MAX_CHANGES} more")
+    return f"{title}: {'; '.join(shown)}"
+
+
+def join_names(names: Sequence[str]) -> str:
+    """The first few names, and the number of the others."""
     named = ", ".join(names[:MAX_NAMED])
     if len(names) <= MAX_NAMED:
         return named

@@ -35,6 +35,7 @@ from drlctl.runtime.errors import InvalidBundle
 from drlctl.runtime.host.advice import quote
 
 PRETRAINED = "pretrained"
+TRAINED = "trained agent"
 REFUSAL = "the own policy"
 """The start of the error of a device that may not or cannot run a named policy.
 
@@ -81,8 +82,16 @@ class ModelPolicy(NamedTuple):
     def name(self) -> str:
         """Its name on the dashboard."""
         return self.policy_spec or (
-            "trained agent" if self.bundle.manifest.provenance.timesteps else PRETRAINED
+            TRAINED if self.bundle.manifest.provenance.timesteps else PRETRAINED
         )
+
+    @property
+    def trained_at(self) -> str:
+        """When the agent that decides was trained; empty for any other policy.
+
+        Unlike the digest, it stays the same when a release changes only the cost model.
+        """
+        return self.bundle.manifest.provenance.created_at if self.name == TRAINED else ""
 
     @property
     def digest(self) -> str:

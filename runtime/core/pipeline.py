@@ -427,6 +427,7 @@ class Pipeline:
             if peer is not None and attempt.state == "upstream":
                 self._out.append(peer.abandon(attempt, at_s))
         attempt.state = "ended"
+        attempt.ended_at_s = at_s
 
     def _release(self, attempt: Attempt) -> Peer | None:
         """Return an attempt's credit to the peer that it is bound to, and return that peer."""

@@ -168,6 +168,7 @@ class Attempt(msgspec.Struct, eq=False):
     Later reports of the server include the attempt.
     """
     answered_at_s: float = 0.0
+    ended_at_s: float = 0.0
     returned_bytes: int = 0
     upstream_spans: tuple[Span, ...] = ()
 

@@ -38,6 +38,11 @@ MAX_ENDED = 32
 MAX_DRIFTS = 32
 MAX_TOTALS = 4
 """Most ReleaseTotals in a report. A canary needs two, and the others are for requests in flight."""
+MAX_ATTEMPTS = 8
+"""Most attempts in a Course. Three in time and three as late work is the usual limit."""
+MAX_CAUSE_CHARS = 120
+NOTABLE_SHARE = 0.05
+"""A wait is worth telling if it takes this share of a request's deadline."""
 IDLE_PERIOD_S = 60.0
 """Time between two heartbeats, and two reports, of an idle device.
 
@@ -55,6 +60,51 @@ between two requests (`load`).
 """
 PARTS: tuple[Part, ...] = get_args(Part)
 PATH = PARTS[:5]
+
+
+Cause = Annotated[str, msgspec.Meta(max_length=MAX_CAUSE_CHARS)]
+"""The message of a failure; empty if there is none, or if it may reveal the input."""
+
+
+class DecisionReport(msgspec.Struct, frozen=True, kw_only=True, array_like=True):
+    """A decision in a Course."""
+
+    at_s: Amount
+    decision: Decision
+    decided_by: DecidedBy
+    reason: Reason
+    is_late: bool = False
+    """Whether the request could no longer meet its SLO by then."""
+
+
+class AttemptReport(msgspec.Struct, frozen=True, kw_only=True, array_like=True):
+    """An attempt in a Course."""
+
+    began_s: Amount
+    ended_s: Amount
+    decision: Decision
+    route: Annotated[str, msgspec.Meta(max_length=MAX_NAME_CHARS)] = ""
+    is_failover: bool = False
+    """Whether the device has added it to the decided one, or put it in that one's place."""
+    status: Status | None = None
+    """`ok` if it had a response, at whatever time; None if it was cancelled."""
+    cause: Cause = ""
+    is_delivered: bool = False
+    """Whether the client got its response."""
+    is_late: bool = False
+    """Whether it follows the decision for late work."""
+
+
+class Course(msgspec.Struct, frozen=True, kw_only=True, array_like=True):
+    """All that has happened to a request. Times are since its client sent it."""
+
+    client_s: Amount = 0.0
+    """When the device took it."""
+    cause: Cause = ""
+    decisions: Annotated[tuple[DecisionReport, ...], msgspec.Meta(max_length=2)] = ()
+    """Late work is decided once more."""
+    attempts: Annotated[tuple[AttemptReport, ...], msgspec.Meta(max_length=MAX_ATTEMPTS)] = ()
+    """Those that have started or were refused."""
 
 
 class Ended(msgspec.Struct, frozen=True, kw_only=True, array_like=True):
@@ -89,6 +139,8 @@ class Ended(msgspec.Struct, frozen=True, kw_only=True, array_like=True):
     """The number of the release that had the request; 0 outside a site, and up to version 0.4."""
     slo_s: Amount = 0.0
     """The device's SLO at its arrival. Its client may have given it another deadline."""
+    course: Course | None = None
+    """None if the other fields tell it all, and up to version 0.4."""
 
     @property
     def parts_s(self) -> tuple[float, float, float, float, float]:
@@ -103,7 +155,7 @@ class DecisionOrigin(msgspec.Struct, frozen=True, kw_only=True, array_like=True)
     """How a request got its decision."""
 
     observation: Observation
-    """The observation for the decision; the first one if the request was decided again."""
+    """The observation for the decision; the last one if the request was decided again."""
     reason: Reason
     digest: Digest = ""
     """Digest of the policy that was responsible for the request; empty for none."""

@@ -47,6 +47,8 @@ class Problem(msgspec.Struct, frozen=True):
     machine: str
     text: str
     """A sentence with the machine, the fault and the remedy."""
+    is_starting: bool = False
+    """Whether it is a usual stage of the machine's start, which has not yet lasted too long."""
 
     @property
     def topic(self) -> str:

@@ -117,14 +117,14 @@ class SloVerdict(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
         emulated = " (emulated)" if self.is_emulated else ""
         size = f"{self.input_bytes / 1e3:,.1f} kB"
         inputs = f"assumed inputs of {size}" if self.is_input_assumed else f"last input {size}"
-        heading = f"{self.model} on {device}{emulated}: SLO {_format_time(self.slo_s)}, {inputs}"
+        heading = f"{self.model} on {device}{emulated}: SLO {format_slo(self.slo_s)}, {inputs}"
 
         device_s = self.full_model.compute_s if self.full_model else None
         rows = [("device", device_s, self._describe_full_model())]
         rows += [(server.name, server.compute_s, server.describe()) for server in self.servers]
         width = max(len(name) for name, _, _ in rows)
         lines = [
-            f"{name:<{width}}  {_format_time(time_s):>8}  {text}" for name, time_s, text in rows
+            f"{name:<{width}}  {format_time(time_s):>8}  {text}" for name, time_s, text in rows
         ]
 
         if self.uplink_bytes_per_s is not None:
@@ -132,7 +132,7 @@ class SloVerdict(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
         if self.least_s is None:
             lines += self._describe_outage()
         else:
-            lines.append(f"SLO infeasible: the fastest machine needs {_format_time(self.least_s)}.")
+            lines.append(f"SLO infeasible: the fastest machine needs {format_time(self.least_s)}.")
         lines += self._describe_remedy()
         return [heading, *(f"  {line}" for line in lines)]
 
@@ -140,8 +140,8 @@ class SloVerdict(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
         """The sentence for the site's list of problems, if no machine can meet the SLO."""
         remedy = " ".join(self._describe_remedy())
         return (
-            f"SLO infeasible on {device}: {self.model} needs {_format_time(self.least_s)} or more"
-            f" on the fastest machine, but the SLO is {_format_time(self.slo_s)}. {remedy}"
+            f"SLO infeasible on {device}: {self.model} needs {format_time(self.least_s)} or more"
+            f" on the fastest machine, but the SLO is {format_slo(self.slo_s)}. {remedy}"
         )
 
     def _describe_remedy(self) -> list[str]:
@@ -172,7 +172,7 @@ class SloVerdict(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
         way = fallback.losses or "the full model"
         if self.outage == "late":
             return [
-                f"Outage: expect late responses; {way} takes {_format_time(fallback.compute_s)}."
+                f"Outage: expect late responses; {way} takes {format_time(fallback.compute_s)}."
             ]
 
         lines = [f"Outage: on time with {way}, for up to {_format_rate(fallback.max_rate_per_s)}."]
@@ -180,7 +180,7 @@ class SloVerdict(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
             agrees = ""
             if fallback.agreement:
                 agrees = f", and agrees with the full model on about {fallback.agreement:.0%}"
-            lines.append(f"{way} takes {_format_time(fallback.compute_s)}{agrees}.")
+            lines.append(f"{way} takes {format_time(fallback.compute_s)}{agrees}.")
         if self.max_degraded < 1:
             lines.append(f"Beyond {self.max_degraded:.0%} degraded responses, the rest are late.")
         return lines
@@ -219,12 +219,18 @@ def summarise_verdicts(devices: Mapping[str, Iterable[SloVerdict]]) -> tuple[Ver
     return tuple(summaries[:MAX_VERDICTS])
 
 
-def _format_time(time_s: float | None) -> str:
+def format_time(time_s: float | None, digits: int = 3) -> str:
+    """A time with its unit, and so many significant digits."""
     if time_s is None:
         return "-"
     if time_s >= 1:
-        return f"{_format_number(time_s)} s"
-    return f"{_format_number(time_s * 1e3)} ms"
+        return f"{_format_number(time_s, digits)} s"
+    return f"{_format_number(time_s * 1e3, digits)} ms"
+
+
+def format_slo(slo_s: float) -> str:
+    """An SLO with all digits that its owner may have given it."""
+    return format_time(slo_s, digits=7)
 
 
 def _format_bandwidth(bytes_per_s: float) -> str:

@@ -3,7 +3,7 @@
 
 import { html, present } from "./elements.js";
 
-const PARTS = ["device", "uplink", "edge", "wan", "cloud", "other"];
+const PARTS = ["waiting", "device", "uplink", "edge", "wan", "cloud", "other"];
 const TIERS = ["device", "edge", "cloud"];
 const LINKS = ["uplink", "wan"];
 const ICONS = {
@@ -15,6 +15,8 @@ const RECENT_S = 10;
 // Devices report about every two seconds, so a point may have no requests. The timeline bridges gaps up to this length.
 const GAP_S = 6;
 const SHOWN_ACTIONS = 8;
+// A wait is worth naming from this share of the SLO on, as in runtime/messages/feedback.py.
+const NOTABLE_SHARE = 0.05;
 // The controller sends a snapshot each second.
 const SILENCE_MS = 5000;
 const RETRY_MS = 1000;
@@ -58,7 +60,10 @@ const small = (text) => html("small", "", text);
 const meter = (share) => styled(html("div", "meter"), { share: `${Math.min(share, 1) * 100}%` });
 const choice = ({ place, detail }) => html("span", "", `${place} `, small(detail));
 const via = ({ route }) => route && snapshot.routes.edges.length > 1 && small(`, via ${route}`);
-const notice = (kind, title, text) => html("p", `notice ${kind}`, html("b", "", `${title} `), text);
+const isAnswered = ({ status }) => ["ok", "late"].includes(status);
+// The controller puts commands in backticks, and an arrow between an old and a new value.
+const withCode = (text) => text.split("`").map((part, index) => (index % 2 ? html("code", "", part) : part.replaceAll(" -> ", " → ")));
+const notice = (kind, title, text) => html("p", `notice ${kind}`, html("b", "", `${title} `), withCode(text));
 
 // ---------------------------------------------------------------- state
 
@@ -69,16 +74,18 @@ function showState(kind, text, notices) {
   document.title = `${text} · drlctl`;
 }
 
-function drawState({ devices, problems, rollout, headline }) {
+function drawState({ devices, problems, starting, rollout, headline }) {
   const label = ({ kind, text }) => ({ goal: text.split(" on ")[0], drift: "Drift" })[kind] ?? "Unhealthy";
   const level = (problem) => (/^Drift|at risk$/.test(label(problem)) ? "warn" : "bad");
   const notices = [
     ...problems.map((each) => (each.kind === "goal" ? notice(level(each), "", sentence(each.text)) : notice(level(each), sentence(each.kind), endSentence(each.text)))),
+    starting && notice("", "Starting.", `Waiting for ${starting}.`),
     rollout.candidate && notice("", "Rollout.", sentence(rollout.news)),
   ];
   fill("#headline", headline);
   const worst = problems.find((each) => level(each) === "bad") ?? problems[0];
   if (worst) showState(level(worst), label(worst), notices);
+  else if (starting) showState("warn", "Starting", notices);
   else if (!devices.length) showState("warn", "No device", notices);
   else showState("", "Healthy", notices);
 }
@@ -387,23 +394,18 @@ function drawTraining({ training }) {
 
 // ---------------------------------------------------------------- lists
 
-// An Ended (runtime/messages/feedback.py) arrives as an array.
-const outcomeOf = ({ ended: [, status, , , , latency_s, deadline_s, queue_s, busy_s, transfer_s, , , , , route] }) =>
-  ({ status, latency_s, deadline_s, route, parts_s: queue_s.flatMap((wait_s, tier) => [wait_s + busy_s[tier], ...transfer_s.slice(tier, tier + 1)]) });
-
 function drawRequests() {
   const filter = find("#filter").value;
   const rows = snapshot[filter].map((row) => {
-    const outcome = outcomeOf(row);
-    const result = outcome.status === "ok" ? time(outcome.latency_s) : html("span", "bad", outcome.status.replace("_", " "));
-    const button = html("button", "", small(clock(row.unix_s)), html("span", "", choice(row.choice), via(outcome)), result);
+    const result = html("span", row.status === "ok" ? "" : "bad", isAnswered(row) ? time(row.latency_s) : "failed");
+    const button = html("button", "", small(clock(row.unix_s)), html("span", "", choice(row.choice), via(row)), result);
     button.value = row.number;
     button.ariaPressed = row.number === chosenNumber;
     button.onclick = () => explain(row.number).then(() => find("#why").scrollIntoView({ block: "nearest" }));
     return button;
   });
-  const hint = filter === "missed" ? "No request has missed the SLO." : "None yet. To send some: drlctl infer FILE --rate 20";
-  fill("#requests", rows.length ? rows : small(hint));
+  const noMiss = chosenRange().counts.num_missed ? "The misses so far are still waiting, or were not reported one by one." : "No request has missed the SLO.";
+  fill("#requests", rows.length ? rows : small(filter === "missed" ? noMiss : "None yet. To send some: drlctl infer FILE --rate 20"));
 }
 
 function drawRelease({ goals, rollout: { present: inUse, label, news, nodes, num_nodes, num_more_behind } }) {
@@ -418,8 +420,9 @@ function drawRelease({ goals, rollout: { present: inUse, label, news, nodes, num
 }
 
 function drawEvents({ events }) {
-  const rows = events.map(({ unix_s, text }) => html("div", "event", small(clock(unix_s)), sentence(text)));
-  fill("#events", rows.length ? rows : small("Drift and releases appear here."));
+  const rows = events.map(({ unix_s, text, details }) =>
+    html("div", "event", small(clock(unix_s)), html("div", "", withCode(sentence(text)), details && html("p", "soft", withCode(endSentence(details))))));
+  fill("#events", rows);
 }
 
 // ---------------------------------------------------------------- the explanation
@@ -433,34 +436,71 @@ function bar(partsS, latencyS, fullS) {
   }));
 }
 
-function observed({ nodes, links, arrival_rate_per_s }, name) {
+function observed({ nodes, links, arrival_rate_per_s, num_in_flight }, name) {
   const device = snapshot.devices.find((each) => each.name === name);
   const tiers = device ? tiersOf(device) : TIERS;
   const work = tiers.map((tier, index) => `${tier} ${nodes[index].reachable ? time(nodes[index].backlog_s) : "unreachable"}`);
   const uplink = nodes[1].reachable ? ` Uplink: ${rate(links[0].rate_bytes_per_s)}.` : "";
-  return `Backlog: ${work.join(", ")}.${uplink} Load: ${short(arrival_rate_per_s)} requests per second.`;
+  return `Load: ${short(arrival_rate_per_s)} requests per second, and ${plural(num_in_flight, "other request")} in flight. Work ahead of it: ${work.join(", ")}.${uplink}`;
 }
 
-function drawExplanation({ request, decider, observation, candidates }) {
-  const { status, route, latency_s, deadline_s, parts_s } = outcomeOf(request);
-  const fullS = Math.max(latency_s, ...candidates.map((each) => Math.min(each.latency_s, deadline_s)));
+// Each step has a bar on the request's own time axis, which also shows the SLO.
+function drawSteps(steps, { latency_s, deadline_s }) {
+  const place = (seconds) => `${Math.min(seconds / latency_s, 1) * 100}%`;
+  const lengthS = (step) => Math.max(0, step.ended_s - step.began_s);
+  const hasSlo = deadline_s <= latency_s;
+  const longest = hasSlo && steps.reduce((one, other) => (lengthS(other) > lengthS(one) ? other : one));
+  return html("div", "steps", steps.map((step) => html("div", `step ${step.kind} ${step === longest ? "longest" : ""}`,
+    html("div", "", endSentence(step.text)),
+    html("div", "track",
+      styled(html("i", ""), { start: place(step.began_s), share: place(lengthS(step)) }),
+      hasSlo && Object.assign(styled(html("b", ""), { start: place(deadline_s) }), { title: `SLO ${exactTime(deadline_s)}` })),
+    lengthS(step) ? html("div", "", time(lengthS(step))) : html("div", "soft", `at ${time(step.began_s)}`))),
+  hasSlo && html("p", "soft", "The dashed line is the SLO. The longest step is in bold."));
+}
+
+function drawPredictions({ request, decider, chosen, parts_s, observation, candidates }) {
+  // Predictions begin at the decision, so the measured times do too.
+  const waitedS = observation.waited_s;
+  const hasWaited = waitedS > NOTABLE_SHARE * request.deadline_s;
+  const measuredS = Math.max(0, request.latency_s - (hasWaited ? waitedS : 0));
+  const measuredPartsS = parts_s.with(0, Math.max(0, parts_s[0] - (request.latency_s - measuredS)));
+  const further = (seconds) => `${hasWaited ? "+" : ""}${time(seconds)}`;
+  const isPossible = (each) => !each.is_masked;
+  const fullS = Math.max(measuredS, ...candidates.filter(isPossible).map((each) => Math.min(each.latency_s, request.deadline_s)));
   const row = (kind, ...cells) => html("div", `candidate ${kind}`, cells.map((cell) => html("div", "", cell)));
-  const isAnswered = ["ok", "late"].includes(status);
-  const result = isAnswered ? `Completed in ${time(latency_s)}` : `Failed (${status.replace("_", " ")})`;
-  fill("#why",
-    html("p", "", `Request ${request.number} of ${request.device} at ${clock(request.unix_s)}, ${route && `sent to ${route}, `}decided by `, html("b", "", decider),
-      `. ${result}; its SLO was ${exactTime(deadline_s)}.`),
-    observation && html("p", "soft", observed(observation, request.device)),
+  const pill = (text) => [" ", html("span", "pill", text)];
+  const predictions = (each) => [
+    bar([0, ...each.parts_s], each.latency_s, fullS),
+    html("span", waitedS + each.latency_s > request.deadline_s ? "bad" : "", further(each.latency_s)),
+    `${(each.accuracy * 100).toFixed(1)}%`, price(each.cost), price(each.total),
+    each.preference === null ? "–" : `${Math.round(each.preference * 100)}%`];
+  const candidate = (each) => row(each.is_chosen ? "chosen" : "",
+    present([each.is_chosen && "✓ ", choice(each.choice), each.is_failover && pill("failover")]),
+    ...(isPossible(each) ? predictions(each) : [small("no prediction: unreachable, or not allowed")]));
+  return [
+    html("h3", "", hasWaited ? `The decision, after ${time(waitedS)} of waiting` : "The decision"),
+    html("p", "soft", observed(observation, request.device)),
     decider.includes("drift") && candidates.findIndex((each) => each.is_chosen) > 0 && html("p", "soft", "This request probed an unused tier."),
-    row("soft", candidates.length && "Predictions, by cost with penalties", "", "latency", candidates[0]?.has_labels ? "accuracy" : "agrees with full model",
+    row("soft", "Predictions, by cost with penalties", "", hasWaited ? "further latency" : "latency", candidates[0]?.has_labels ? "accuracy" : "agrees with full model",
       "cost", "with penalties", "action probability"),
-    candidates.map((each) => row(each.is_chosen ? "chosen" : "", [each.is_chosen && "✓ ", choice(each.choice)],
-      bar(each.parts_s, each.latency_s, fullS), html("span", each.latency_s > deadline_s ? "bad" : "", time(each.latency_s)),
-      `${(each.accuracy * 100).toFixed(1)}%`, price(each.cost), price(each.total), each.preference === null ? "–" : `${Math.round(each.preference * 100)}%`)),
-    // Without a response, the device knows only its own part.
-    row("happened", html("b", "", "Measured"), bar(isAnswered ? parts_s : [parts_s[0], 0, 0, 0, 0], latency_s, fullS),
-      time(latency_s), "", price(request.cost)),
-    html("p", "legend soft", PARTS.map((part) => swatch(`var(--${part})`, part))));
+    ...candidates.map(candidate),
+    !candidates.some((each) => each.is_chosen) && row("chosen", ["✓ ", choice(chosen)], small("no prediction")),
+    row("happened", html("b", "", "Measured"), bar(measuredPartsS, measuredS, fullS),
+      html("span", request.status === "ok" ? "" : "bad", isAnswered(request) ? further(measuredS) : "failed"), "", price(request.cost)),
+    html("p", "legend soft", PARTS.map((part) => swatch(`var(--${part})`, part)))];
+}
+
+function drawExplanation(explanation) {
+  const { request, release, decider, chosen, steps, observation } = explanation;
+  const latency = time(request.latency_s);
+  const result = { ok: `Completed in ${latency}`, late: `Completed late, in ${latency}` }[request.status] ?? `Failed after ${latency}`;
+  fill("#why",
+    html("p", "", html("b", request.status === "ok" ? "" : "bad", result), `; its SLO was ${exactTime(request.deadline_s)}. `,
+      chosen && ["Decided by ", html("b", "", decider), "."]),
+    html("p", "soft", `Request ${request.number} of ${request.device}, at ${clock(request.unix_s)}${release ? `, under release ${release}` : ""}.`),
+    drawSteps(steps, request),
+    observation && chosen && drawPredictions(explanation));
 }
 
 async function explain(number) {
@@ -509,9 +549,15 @@ function connect() {
 }
 
 function receive(data) {
+  const wasOffline = document.body.classList.contains("offline");
   snapshot = JSON.parse(data);
   receivedUnixS = Date.now() / 1e3;
   snapshot.devices = snapshot.devices.map(({ report, ...rest }) => ({ ...report, ...rest }));
+  // A controller that has restarted gives the same numbers to other requests.
+  if (wasOffline) {
+    chosenNumber &&= 0;
+    drawRequests();
+  }
   draw();
   dispatchEvent(new CustomEvent("snapshot", { detail: snapshot }));
 }

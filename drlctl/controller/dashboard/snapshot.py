@@ -14,7 +14,7 @@ from msgspec.structs import replace
 
 from drlctl.controller.dashboard.headline import write_headline
 from drlctl.controller.dashboard.training import JobCurves
-from drlctl.controller.decision_text import DecisionText, describe_reported
+from drlctl.controller.decision_text import DecisionText, describe_decider, describe_reported
 from drlctl.controller.history import (
     SPAN_S,
     Event,
@@ -24,10 +24,10 @@ from drlctl.controller.history import (
 )
 from drlctl.controller.roster import ReportingDevice
 from drlctl.controller.summary import map_routes
-from drlctl.controller.supervisor import Supervisor
+from drlctl.controller.supervisor import Supervisor, join_names
 from drlctl.monitoring.health import shorten_problems
 from drlctl.policy.model_policy import ModelPolicy
-from drlctl.runtime.messages import DeviceReport, Ended, RolloutView
+from drlctl.runtime.messages import DeviceReport, RolloutView, Status
 from drlctl.runtime.messages.health import Problem
 from drlctl.runtime.messages.route_map import RouteMap
 
@@ -44,7 +44,10 @@ class RequestRow(msgspec.Struct, frozen=True):
     unix_s: float
     device: str
     choice: DecisionText
-    ended: Ended
+    status: Status
+    latency_s: float
+    deadline_s: float
+    route: str
     cost: float
 
 
@@ -69,6 +72,8 @@ class Snapshot(msgspec.Struct, frozen=True, kw_only=True):
     """Model -> the machines and links of its policy's training."""
     rollout: RolloutView
     problems: tuple[Problem, ...]
+    starting: str
+    """The names of the machines that are still starting or connecting; empty for none."""
     goals: list[str]
     """A sentence for each goal that all devices meet."""
     devices: list[DeviceView]
@@ -100,7 +105,9 @@ def take_snapshot(supervisor: Supervisor) -> Snapshot:
         by_device[request.device].append(request)
 
     devices = list(supervisor.devices.copy().values())
-    problems = supervisor.find_problems(time.monotonic())
+    found = supervisor.find_problems(time.monotonic())
+    problems = [problem for problem in found if not problem.is_starting]
+    starting = dict.fromkeys(problem.machine for problem in found if problem.is_starting)
     worst = shorten_problems(problems)
     misses = Counter(request.device for request in recent if request.ended.status != "ok")
     troubled = [problem.machine for problem in (*worst, *problems)]
@@ -115,6 +122,7 @@ def take_snapshot(supervisor: Supervisor) -> Snapshot:
         },
         rollout=supervisor.view,
         problems=worst,
+        starting=join_names(list(starting)),
         goals=[goal.describe() for goal in supervisor.goals if goal.worst.state == "met"],
         devices=[_build_view(device, by_device[device.name], recent_s) for device in shown],
         num_devices=len(devices),
@@ -122,7 +130,7 @@ def take_snapshot(supervisor: Supervisor) -> Snapshot:
         num_faulty=len({problem.machine for problem in problems} & supervisor.drift.keys()),
         routes=map_routes(supervisor, recent),
         recent=history.compute_point(recent, counts, devices, supervisor.loaded),
-        deciders=Counter(map(describe_decider, recent)).most_common(),
+        deciders=Counter(map(_name_last_decider, recent)).most_common(),
         points=history.points,
         latest=[
             make_row(request, policies)
@@ -172,24 +180,23 @@ def _build_view(device: ReportingDevice, requests: Sequence[Request], span_s: fl
 
 def make_row(request: Request, policies: Mapping[str, ModelPolicy]) -> RequestRow:
     """A request in short."""
-    choice = describe_reported(request.ended.decision, policies)
+    ended = request.ended
     return RequestRow(
-        request.number, request.unix_s, request.device, choice, request.ended, request.cost
+        number=request.number,
+        unix_s=request.unix_s,
+        device=request.device,
+        choice=describe_reported(ended.decision, policies),
+        status=ended.status,
+        latency_s=ended.latency_s,
+        deadline_s=ended.deadline_s,
+        route=ended.route,
+        cost=request.cost,
     )
 
 
-def describe_decider(request: Request) -> str:
+def _name_last_decider(request: Request) -> str:
     """The policy, heuristic or client whose decision was carried out."""
-    by = request.ended.decided_by
-    if by != "fallback":
-        return {
-            "policy": "the policy",
-            "controller": "the client",
-            "client": "the client",
-            "nobody": "nobody",
-        }[by]
-    if request.origin is None:
-        return "the fallback"
-
-    decider = "the queue-price heuristic" if request.origin.reason == "drift" else "the fallback"
-    return f"{decider} ({request.origin.reason.replace('_', ' ')})"
+    ended = request.ended
+    reason = "no_policy" if request.origin is None else request.origin.reason
+    model = "" if ended.decision is None else ended.decision.model
+    return describe_decider(ended.decided_by, reason, request.find_policy_name(model))

@@ -65,6 +65,8 @@ class DeviceRequest(Request, kw_only=True):
     """The decision of its step in an episode, which its late work follows too."""
     deciding_s: float = 0.0
     """Time that the decision took."""
+    decisions: tuple[TakenDecision, ...] = ()
+    """Its decision, and a second one if it has begun again as late work."""
     first: Attempt | None = None
     """The attempt that follows the decision; None while the request is undecided."""
     options: list[Attempt] = msgspec.field(default_factory=list)
@@ -96,6 +98,18 @@ class DeviceRequest(Request, kw_only=True):
     def measure_age_s(self, at_s: float) -> float:
         """The time for which its client has waited."""
         return self.submit.waited_s + at_s - self.arrived_at_s
+
+
+class TakenDecision(msgspec.Struct, frozen=True):
+    """A decision for a request, which failover may have overruled since."""
+
+    at_s: float
+    decision: Decision
+    attempt: Attempt
+    """The attempt that follows it, whether or not that has started."""
+    decided_by: DecidedBy
+    reason: Reason
+    is_late: bool
 
 
 class FirstPrediction(msgspec.Struct, frozen=True):

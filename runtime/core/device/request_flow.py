@@ -41,7 +41,7 @@ from drlctl.runtime.core.device.outcomes import (
     read_objects,
     read_prediction,
 )
-from drlctl.runtime.core.device.request import DeviceRequest, Flow
+from drlctl.runtime.core.device.request import DeviceRequest, Flow, TakenDecision
 from drlctl.runtime.core.events import Send
 from drlctl.runtime.core.latency import OVERDUE_S
 from drlctl.runtime.core.machine import NodeMachine
@@ -117,6 +117,7 @@ class RequestFlow:
 
         while True:
             decided = yield from self._decide(request)
+            self._note_decision(request, decided)
             cascade = _split_off_cascade(decided)
             attempt = self.failover.fit_to_device(request, decided, self.now_s)
             if isinstance(attempt, Failed):
@@ -207,6 +208,18 @@ class RequestFlow:
         if decision.tau is not None and self.observer.job is not None:
             self.node.out += self.observer.job.set_tau(decision.tau, self.now_s)
         return routes.make_attempt(request, decision, route)
+
+    def _note_decision(self, request: DeviceRequest, attempt: Attempt) -> None:
+        """Keep who has decided what, so that the dashboard can explain a miss."""
+        taken = TakenDecision(
+            self.now_s,
+            attempt.plan.decision,
+            attempt,
+            request.decided_by,
+            request.reason,
+            request.is_late,
+        )
+        request.decisions += (taken,)
 
     def _hold_for_credit(self, request: DeviceRequest) -> bool:
         """Queue a request that cannot be decided yet, and return whether it has to wait."""

@@ -57,13 +57,14 @@ from drlctl.runtime.messages import (
     StatusReport,
     make_local_id,
 )
-from drlctl.runtime.messages.feedback import MAX_AMOUNT, MAX_DRIFTS, MAX_ENDED
+from drlctl.runtime.messages.feedback import MAX_AMOUNT, MAX_DRIFTS, MAX_ENDED, Course
 from drlctl.runtime.messages.goals import GoalViews
 from drlctl.runtime.messages.route_map import RouteReport
 from drlctl.runtime.messages.verdict import SloVerdicts
 from drlctl.runtime.node.config import NodeConfig
 from drlctl.runtime.node.features.audits import Auditor
 from drlctl.runtime.node.features.canary import Policies
+from drlctl.runtime.node.features.course import trace_course
 from drlctl.runtime.node.features.releases import Releases
 
 REPORT_PERIOD_S, ROLLOUT_PERIOD_S = 2.0, 0.25
@@ -74,7 +75,7 @@ Each report costs a device as much as a decision.
 PINGS_PER_REPORT = 3
 """Pings per report on a device whose connection rests."""
 MAX_ORIGINS_BYTES = 32 * 1024
-"""Half of the largest header of a message. A usual origin has 800 bytes."""
+"""For origins and courses: half of a message's largest header. A usual origin has 800 bytes."""
 MAX_HELD, MAX_AT_ONCE = 256, 4
 """How many reports a device holds while its controller is away, and then sends at once."""
 FREE_DEBT = 0.05
@@ -115,6 +116,7 @@ class Record(msgspec.Struct):
     outcome: Outcome
     release: int
     slo_s: float
+    course: Course | None = None
     origin: DecisionOrigin | None = None
     """None if the request had no observation."""
     arrived_at_s: float = 0.0
@@ -129,11 +131,12 @@ def take_records(
     origins: list[DecisionOrigin] = []
     num_bytes = 0
     for one in records[:MAX_ENDED]:
-        num_bytes += len(msgspec.msgpack.encode(one.origin))
+        num_bytes += len(msgspec.msgpack.encode((one.origin, one.course)))
         if ended and num_bytes > MAX_ORIGINS_BYTES:
             break
         short = summarise_outcome(one.request_id, one.outcome, is_decided_once=one.is_decided_once)
-        ended.append(replace(short, release=one.release, slo_s=min(one.slo_s, MAX_AMOUNT)))
+        slo_s = min(one.slo_s, MAX_AMOUNT)
+        ended.append(replace(short, release=one.release, slo_s=slo_s, course=one.course))
         if one.origin is not None:
             origins.append(replace(one.origin, age_s=min(at_s - one.arrived_at_s, MAX_AMOUNT)))
 
@@ -340,6 +343,9 @@ class DeviceReports(Extension, RequestHook[DeviceRequest]):
                 and outcome.first_decision is None
                 and not request.is_late
             )
+
+        if self._controller:
+            record.course = trace_course(request, outcome)
 
         self._records.append(record)
         if len(self._records) >= MAX_ENDED:

@@ -15,6 +15,7 @@ import pytest
 from msgspec.structs import replace
 
 from drlctl.agents.learned.bundle import pack_bundle
+from drlctl.controller.candidate import LoadedRelease
 from drlctl.controller.dashboard.explanation import explain
 from drlctl.controller.dashboard.routes import make_page_routes
 from drlctl.controller.dashboard.snapshot import take_snapshot
@@ -25,8 +26,9 @@ from drlctl.controller.roster import Sender
 from drlctl.controller.supervisor import Supervisor
 from drlctl.monitoring.http_status import HttpStatus
 from drlctl.monitoring.node_metrics import NodeHealth
+from drlctl.runtime.artifacts.release import StoredRelease
 from drlctl.runtime.core.policy import RequestLimits
-from drlctl.runtime.messages import FitJob, NodeTelemetry, ReleaseView, RoundRecord
+from drlctl.runtime.messages import FitJob, NodeTelemetry, Reason, ReleaseView, RoundRecord
 from drlctl.runtime.messages.feedback import ComparisonTotals, ReleaseTotals
 from drlctl.runtime.messages.health import Condition
 from drlctl.workflows.jobs.site_job import SiteJob
@@ -212,6 +214,24 @@ def test_rounding_moves_no_response_beyond_its_slo() -> None:
     assert timeline.history.summarise(120).latencies_s == [1.24, 1.3]
 
 
+def test_events_say_what_a_release_has_changed() -> None:
+    def release(version: str, site_config: str, policy_spec: str = "") -> LoadedRelease:
+        loaded = released(heuristic_bundle(), version, policy_spec)
+        stored = StoredRelease(replace(loaded.release, site_config=site_config), loaded.file)
+        return LoadedRelease(stored, loaded.policies)
+
+    supervisor = Supervisor(release("a", "workload.deadline_s = 0.2"), Metrics(lambda: True))
+    settings = "workload.deadline_s = 1.255\nsite.max_drift = 3.0"
+    supervisor.offer(release("a", settings), "direct")
+    supervisor.offer(release("b", settings, "random"))
+    supervisor.offer(supervisor.loaded)
+    assert [event.details for event in take_snapshot(supervisor).events if event.details] == [
+        "Proposed changes: version of digits-cnn: a -> b;"
+        " policy of digits-cnn: pretrained -> random",
+        "Changes: SLO: 200 ms -> 1.255 s; site.max_drift: default -> 3.0",
+    ]
+
+
 def test_a_sample_of_requests_stands_for_all_of_its_step() -> None:
     timeline = Timeline()
     timeline.step(slo_totals=(0, 0))
@@ -282,13 +302,32 @@ def test_an_explanation_has_the_predictions_by_which_the_request_was_decided(
     explained = explain(supervisor.history.requests.list_entries()[-1], supervisor.loaded.policies)
     best = max(explained.candidates, key=lambda candidate: candidate.preference or 0)
     assert best.is_chosen
-    assert best.parts_s == pytest.approx(explained.request.ended.parts_s, abs=0.002)
+    assert best.parts_s == pytest.approx(explained.parts_s[1:], abs=0.002)
     assert (explained.decider, best.preference is None) == (
-        ("the policy", False) if slowdown == 1 else ("the queue-price heuristic (drift)", True)
+        ("the pretrained policy", False)
+        if slowdown == 1
+        else ("the queue-price heuristic (drift)", True)
     )
     assert {"device", "edge", "cloud"} <= {
         candidate.choice.place for candidate in explained.candidates
     }
+
+
+@pytest.mark.parametrize("reason", ["policy", "overdue"])
+def test_the_action_that_was_taken_is_shown_although_its_server_was_unreachable(
+    reason: Reason,
+) -> None:
+    supervisor, harness = supervised()
+    harness.run(0.25)
+    request = supervisor.history.latest[-1]
+    device, *servers = request.origin.observation.nodes
+    nodes = (device, *(replace(each, reachable=False) for each in servers))
+    seen = replace(request.origin.observation, nodes=nodes)
+    origin = replace(request.origin, observation=seen, reason=reason)
+    candidates = explain(request._replace(origin=origin), supervisor.loaded.policies).candidates
+    assert [(each.choice.place, each.is_masked) for each in candidates if each.is_chosen] == [
+        ("edge", True)
+    ]
 
 
 def test_predicted_and_measured_costs_agree_while_a_violated_slo_has_a_high_price() -> None:

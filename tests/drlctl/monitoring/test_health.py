@@ -12,7 +12,7 @@ from msgspec.structs import replace
 from drlctl.controller.dashboard.snapshot import take_snapshot
 from drlctl.controller.metrics import Metrics
 from drlctl.controller.roster import Sender
-from drlctl.controller.starts import RESTARTS_S, Starts
+from drlctl.controller.starts import CONNECTING_S, RESTARTS_S, Starts
 from drlctl.controller.summary import add_devices
 from drlctl.controller.supervisor import STUCK_S
 from drlctl.monitoring.health import blame, judge_node
@@ -20,7 +20,7 @@ from drlctl.operate.status import build_status
 from drlctl.runtime.core.reports.recent_faults import LONGEST_S, RecentFaults
 from drlctl.runtime.messages import NodeReport, ReleaseView, Tier
 from drlctl.runtime.messages.goals import GoalView
-from drlctl.runtime.messages.health import Condition
+from drlctl.runtime.messages.health import UNREACHED, Condition, Problem
 from drlctl.runtime.messages.releases import KILLS
 from drlctl.runtime.messages.route_map import IN_USE, RouteReport
 from tests.support.site.supervision import (
@@ -117,7 +117,8 @@ def test_restarts_and_copies_are_told_apart(reports: str, kinds: list[str]) -> N
 def test_status_page_and_metrics_have_the_same_problems() -> None:
     supervisor = start_supervisor(present := release_of_version("a"))
     now_s = time.monotonic()
-    hear(supervisor, now_s, edge=present, edge2=present)
+    for at_s in (now_s - CONNECTING_S, now_s):
+        hear(supervisor, at_s, edge=present, edge2=present)
     report = replace(
         EMPTY_REPORT,
         release=ReleaseView(present=number_of(present)),
@@ -179,20 +180,28 @@ def test_a_release_in_use_that_kills_nodes_is_rolled_back(killed: str, *, goes_b
     assert view.error in supervisor.find_problems(1.0)[0].text
 
 
-def test_a_silent_machine_is_a_warning_only_after_it_has_started(
-    caplog: pytest.LogCaptureFixture,
-) -> None:
+def test_the_stages_of_a_start_are_told_only_if_they_last(caplog: pytest.LogCaptureFixture) -> None:
     supervisor = start_supervisor(present := release_of_version("a"))
     caplog.set_level(logging.INFO, "drlctl.state")
-    for is_down in (True, False, True):
-        supervisor.outer_problems = [blame("down", "door", "does not report")] * is_down
-        supervisor.tell_problems(0.0)
-        hear(supervisor, 0.0, door=present)
+    down = [blame("down", name, "does not report; revoke it") for name in ("door", "gate")]
+    unreached = blame("link", "door", UNREACHED.format("edge"))
 
-    assert [record.levelname for record in caplog.records if record.msg == "problem detected"] == [
-        "INFO",
-        "WARNING",
-    ]
-    assert [record.details for record in caplog.records if record.msg == "problem resolved"] == [
-        {"problem": "door is back online"}
-    ]
+    def tell(at_s: float, *problems: Problem) -> list[tuple[str, str]]:
+        caplog.clear()
+        supervisor.outer_problems = problems
+        supervisor.tell_problems(at_s)
+        return [(record.levelname, record.details["problem"]) for record in caplog.records]
+
+    assert tell(0.0, *down) == []
+    assert supervisor.find_problems(0.0)[0].text == "door has not reported yet"
+    loading = NodeReport(name="door", tier="device", release=ReleaseView())
+    supervisor.read_node(Sender(b"door"), loading, 20.0)
+    assert tell(20.0, down[1]) == []
+    hear(supervisor, 30.0, door=present)
+    assert tell(30.0, down[1], unreached) == tell(31.0, down[1], unreached) == []
+
+    assert tell(41.0, down[1], unreached) == [("WARNING", unreached.text)]
+    assert tell(61.0, down[1], unreached) == [("WARNING", down[1].text)]
+    hear(supervisor, 62.0, door=present, gate=present)
+    assert tell(62.0, unreached) == [("INFO", "gate is back online")]
+    assert tell(63.0, down[1], unreached) == [("WARNING", down[1].text)]
