@@ -40,7 +40,7 @@ def command(
 
     It stops `drlctl up`, `init` and `join`, including their systemd services, which then stay off
     after a reboot. Nodes finish their requests first. To start again, run `drlctl init` or `drlctl
-    join`, with --service if you want one.
+    join`, with --service if you want one. It also stops the service of `drlctl frigate`.
     """
     from drlctl.operate import systemd_units
     from drlctl.runtime.host.platforms import require_posix
@@ -62,6 +62,11 @@ def command(
     for unit in units:
         systemd_units.disable(unit)
         print_text(f"stopped {unit.file_name}")
+    if not uninstall and any(unit.name == "frigate" for unit in units):
+        print_text(
+            "Frigate now sees no objects. To resume, repeat your `drlctl frigate --service`"
+            " command, and then restart Frigate."
+        )
     num_stopped = [_stop_commands(each) for each in folders]
 
     if uninstall:
@@ -71,7 +76,7 @@ def command(
 
 
 def _list_services(folder: Path) -> list[Unit]:
-    """The installed units of a site or a machine, nodes first."""
+    """The installed units of a site or a machine, in the order in which to stop."""
     from drlctl.operate.services import list_units
     from drlctl.operate.systemd_units import is_installed
 

@@ -11,10 +11,7 @@ import os
 import socket
 import threading
 from collections.abc import Iterator
-from typing import TYPE_CHECKING
-
-if TYPE_CHECKING:
-    from drlctl.monitoring.http_status import Health
+from typing import Protocol
 
 log = logging.getLogger(__name__)
 
@@ -23,6 +20,16 @@ STARTING_PERIOD_S = 0.05
 LONGEST_PERIOD_S = 1.0
 
 _STARTED = threading.Event()
+
+
+class Supervised(Protocol):
+    """A process that systemd watches. Each method must be quick and thread-safe."""
+
+    def live(self) -> bool:
+        """Whether the main loop runs, or the process still starts."""
+
+    def ready(self) -> bool:
+        """Whether the process accepts work."""
 
 
 def is_supervised() -> bool:
@@ -39,7 +46,7 @@ def counts_as_started() -> bool:
 
 
 @contextlib.contextmanager
-def notify_systemd(health: Health) -> Iterator[None]:
+def notify_systemd(health: Supervised) -> Iterator[None]:
     """Tell systemd when the process is ready, and reset its watchdog while the main loop runs.
 
     Does nothing without systemd.

@@ -5,16 +5,19 @@ systemd_units.py runs them as services.
 
 from __future__ import annotations
 
+import os
 import sys
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import ExitStack
 from pathlib import Path
+from types import MappingProxyType
 from typing import NamedTuple
 
 from drlctl.console.output import ProgressLine
 from drlctl.operate.restarts import keep_running
 from drlctl.runtime.errors import InvalidConfig
 from drlctl.runtime.host.child import Process
+from drlctl.runtime.keys.keyring import get_keys_dir
 from drlctl.site.folder import NODE_NAME
 
 START_S = 600.0
@@ -33,9 +36,12 @@ class Unit(NamedTuple):
     """The unit's name, without `drlctl-` and `.service`."""
     arguments: Sequence[str]
     folder: Path
-    """The only folder that the process may write to."""
+    """The folder of its site or machine. The process may write only there, and to `shared`."""
     hidden: Sequence[Path] = ()
     """Subfolders of `folder` that the process may not read."""
+    shared: Sequence[Path] = ()
+    variables: Mapping[str, str] = MappingProxyType({})
+    """Environment variables of the service."""
 
     @property
     def command(self) -> list[str]:
@@ -58,9 +64,26 @@ def make_node_unit(folder: Path) -> Unit:
     return Unit("node", ["join", "--folder", str(folder)], folder)
 
 
+def make_frigate_unit(
+    folder: Path, options: Sequence[str] = (), shared: Sequence[Path] = ()
+) -> Unit:
+    """`drlctl frigate` for the device or client with this folder.
+
+    `shared`: the folders that its options name.
+    """
+    variables = {"DRLCTL_MACHINE": str(folder)}
+    if os.environ.get("DRLCTL_KEYS"):
+        keys = get_keys_dir().absolute()
+        variables["DRLCTL_KEYS"] = str(keys)
+        shared = [*shared, keys]
+    return Unit("frigate", ["frigate", *options], folder, shared=shared, variables=variables)
+
+
 def list_units(folder: Path) -> list[Unit]:
-    """The units that the folder of a site or a machine can have, nodes first."""
+    """The units that the folder of a site or a machine can have, in the order in which to stop."""
     return [
+        make_frigate_unit(folder),
+        make_frigate_unit(folder / NODE_NAME),
         make_node_unit(folder),
         make_node_unit(folder / NODE_NAME),
         make_controller_unit(folder),

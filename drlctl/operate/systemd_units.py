@@ -48,12 +48,13 @@ Source: nvidia-modprobe(1), and systemd.service(5), "Special executable prefixes
 def format_unit(unit: Unit, user: str) -> str:
     """The text of a unit file.
 
-    Within the home folders, the unit sees only its folder, Python, and the paths and the code that
+    Within the home folders, the unit sees only its folders, Python, and the paths and the code that
     the machine's options name.
     """
     options = (read_machine(unit.folder) or read_first_boot(unit.folder)).options
     variables = {name: os.environ[name] for name in VARIABLES if name in os.environ}
     variables |= dict.fromkeys(("DRLCTL_CACHE", "XDG_CACHE_HOME"), f"{unit.folder}/cache")
+    variables |= unit.variables
 
     # `Environment` also applies to the commands that run as root, which must not load these.
     command = list(unit.command)
@@ -66,6 +67,8 @@ def format_unit(unit: Unit, user: str) -> str:
         *(f"Environment={_quote_words([f'{name}={value}'])}" for name, value in variables.items()),
         f"BindPaths={_quote_words([unit.folder])}",
         _format_own_folder(unit),
+        *(f"BindPaths={_quote_words([path])}" for path in unit.shared),
+        *(f"ReadWritePaths={_quote_words([path])}" for path in unit.shared),
         *(
             f"BindReadOnlyPaths=-{_quote_words([path])}"
             for path in _list_readable(options)
@@ -77,7 +80,7 @@ def format_unit(unit: Unit, user: str) -> str:
     # A node cannot have this: torch and OpenVINO generate code while they run.
     if unit.name == "controller":
         own.append("MemoryDenyWriteExecute=yes")
-    if unit.name == "controller" or not _may_use_accelerator(options):
+    if unit.name != "node" or not _may_use_accelerator(options):
         own += ["PrivateDevices=yes", "PrivateUsers=yes", "ProtectClock=yes"]
     else:
         own += LOAD_NVIDIA_DRIVER
