@@ -69,6 +69,11 @@ class Client:
         self._submitter = Submitter(address, keys)
         self.count_refusal = self._submitter.count_refusal
 
+    @property
+    def is_connected(self) -> bool:
+        """Whether the device is currently reachable."""
+        return self._submitter.is_connected
+
     def describe(self, model: str = "", version: str = "", *, fresh: bool = False) -> Manifest:
         """Return the manifest of one of the device's models.
 

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from pathlib import Path
-from typing import Annotated
+from typing import TYPE_CHECKING, Annotated
 
 import typer
 
@@ -11,10 +11,14 @@ from drlctl.commands.options import (
     DeviceOption,
     ExactOption,
     MaxSimilarityOption,
+    ServiceOption,
     TenantOption,
     parse_duration_s,
 )
-from drlctl.console.output import print_line
+from drlctl.console.output import note, print_line
+
+if TYPE_CHECKING:
+    from drlctl.frontends.frigate.detector import FrigateConfig
 
 SHORTEST_TIMEOUT_S, LONGEST_TIMEOUT_S = 0.01, 9.0
 
@@ -48,22 +52,27 @@ def command(
         typer.Option(
             metavar="FOLDER",
             help=(
-                "If the device lacks the model, take Frigate's file into this folder, and run it"
-                " here without offloading. Whoever can connect can then run any ONNX file"
-                " [default: none]."
+                "Take Frigate's model file into this folder, and run it here if the device lacks"
+                " the model, or is on another host and down. Whoever can connect can then run any"
+                " ONNX file [default: none]."
             ),
         ),
     ] = None,
+    service: ServiceOption = False,
 ) -> None:
     """Serve as a detector for Frigate, through its ZeroMQ plugin.
 
-    Frames go to a running device, which decides where they are computed. Prints one JSON line with
-    its address when it is ready, and runs until SIGTERM. Frigate gets no objects for a failed
-    frame, and that is logged.
+    Frames go to the device, which decides where they are computed. While a device on this host is
+    down, this command computes them itself. A frame that still fails looks empty to Frigate, so it
+    is logged, and counted in the device's status and metrics.
+
+    Prints one JSON line with its address when it is ready, and runs until SIGTERM. Use --service
+    for lasting use: Frigate must be restarted if this command was away for over a minute.
     """
     from drlctl.client.client import Client
     from drlctl.frontends.frigate.detector import FrigateConfig
     from drlctl.frontends.frigate.server import FrigateServer
+    from drlctl.monitoring.systemd import notify_systemd
     from drlctl.runtime.host.logs import configure
     from drlctl.runtime.host.signals import stop_on_signals
 
@@ -75,6 +84,7 @@ def command(
     configure()
     config = FrigateConfig(
         listen=listen,
+        address=address,
         model=model,
         timeout_s=timeout_s,
         tenant=tenant,
@@ -82,8 +92,74 @@ def command(
         exact=exact,
         received=accept_models,
     )
+    if service:
+        _install_service(config)
+        return
+
     with Client(address) as client:
         server = FrigateServer(config, client)
-        with stop_on_signals(server.stop):
+        with stop_on_signals(server.stop), notify_systemd(server):
             print_line({"ready": True, "address": server.address})
             server.run()
+
+
+def _install_service(config: FrigateConfig) -> None:
+    from drlctl.operate.services import check_systemd, make_frigate_unit
+    from drlctl.operate.systemd_units import install
+
+    check_systemd()
+    folder = _find_service_folder(config.address)
+    listen, shared = _resolve_listen(config.listen)
+    options = [
+        f"--listen={listen}",
+        f"--address={config.address}",
+        f"--model={config.model}",
+        f"--timeout={config.timeout_s:g}s",
+        f"--tenant={config.tenant}",
+        f"--max-similarity={config.max_similarity}",
+        *(["--exact"] if config.exact else []),
+    ]
+    if config.received is not None:
+        received = config.received.resolve()
+        received.mkdir(parents=True, exist_ok=True)
+        options.append(f"--accept-models={received}")
+        shared.append(received)
+
+    install([make_frigate_unit(folder, options, shared)])
+    note("installed drlctl-frigate.service, which starts at each boot; `drlctl down` stops it")
+
+
+def _find_service_folder(address: str) -> Path:
+    """The folder of this host's device, or of the key for the one at `address`.
+
+    Raises InvalidConfig if there is none. The site of `drlctl up` does not last, so it is none.
+    """
+    from drlctl.runtime.errors import InvalidConfig
+    from drlctl.runtime.storage.files import get_machine_dir
+    from drlctl.site.folder import NODE_NAME, get_lasting_site_dir
+    from drlctl.site.machine import read_machine
+
+    for folder in (get_lasting_site_dir() / NODE_NAME, get_machine_dir()):
+        machine = read_machine(folder)
+        has_keys = bool(address) and folder == get_machine_dir()
+        if machine is not None and (machine.membership.tier == "device" or has_keys):
+            return folder.absolute()
+    raise InvalidConfig(
+        "--service needs this user's device on this host, and there is none; first run `drlctl"
+        " join TOKEN --service`, or join as a client and give the device's --address"
+    )
+
+
+def _resolve_listen(listen: str) -> tuple[str, list[Path]]:
+    """The address for a service, and the folder of its socket if it has one."""
+    if listen.endswith("*"):
+        raise typer.BadParameter(
+            f"Frigate must find a service again, so --listen needs a fixed address; got {listen}"
+        )
+    if not listen.startswith("ipc://") or listen.startswith("ipc://@"):
+        return listen, []
+
+    path = Path(listen.removeprefix("ipc://")).resolve()
+    if not path.parent.is_dir():
+        raise typer.BadParameter(f"the folder {path.parent} of --listen does not exist; create it")
+    return f"ipc://{path}", [path.parent]

@@ -63,6 +63,10 @@ EVENTS: dict[str, str] = {
     "cache_hits_exact": "Cache hit for an identical input.",
     "cache_hits_similar": "Cache hit for a similar input.",
     "cache_misses": "Cache miss.",
+    "frigate_lost": "A frame has failed in `drlctl frigate`, and so looked empty to Frigate.",
+    "frigate_local": (
+        "`drlctl frigate` computed a frame itself, because the device was down or lacked the model."
+    ),
     "malformed": "A message was malformed, or its sender was not allowed to send it.",
     "faults": "A message or event caused an error in the node.  Please report it.",
 }

@@ -24,6 +24,7 @@ from drlctl.runtime.messages import (
     FitQuery,
     FitStart,
     FitStop,
+    FrigateReport,
     Gossip,
     Join,
     Leaving,
@@ -63,7 +64,16 @@ _EPISODES = (StartEpisode, ResumeEpisode)
 _PARTS = (TensorPart, PartTaken)
 _JOBS = (FitStart, FitInvite, FitStop, FitQuery, SetTau, WeightsQuery, Weights)
 ALLOWED: dict[Role, tuple[type[Message], ...]] = {
-    "client": (Submit, Cancel, Confirmation, Decided, *_EPISODES, StatusQuery, ManifestQuery),
+    "client": (
+        Submit,
+        Cancel,
+        Confirmation,
+        Decided,
+        *_EPISODES,
+        StatusQuery,
+        ManifestQuery,
+        FrigateReport,
+    ),
     "trainer": (*_JOBS, *_PARTS, StatusQuery, ManifestQuery),
     "peer": (
         Work,

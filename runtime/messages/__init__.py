@@ -70,6 +70,7 @@ from drlctl.runtime.messages.control import (
     DecisionCount,
     EdgeView,
     EpisodeStarted,
+    FrigateReport,
     LatencyCounts,
     Leaving,
     Ping,
@@ -216,6 +217,7 @@ Message = (
     | StartEpisode
     | ResumeEpisode
     | EpisodeStarted
+    | FrigateReport
     | StatusQuery
     | StatusReport
     | ControllerReport

@@ -1,7 +1,7 @@
 """Messages about nodes and links: heartbeats, episodes, measurements and status.
 
 Nodes form a chain from the device over the edge to the cloud, and "above" means nearer to the
-cloud. There are three exchanges:
+cloud. There are four exchanges:
 
     Ping -> Pong                       a node learns that the upstream node is alive, and gets its
                                        telemetry
@@ -9,6 +9,7 @@ cloud. There are three exchanges:
                                        for training or for an evaluation
     StatusQuery -> StatusReport        a node tells its state; the controller, which manages the
                                        site's nodes, sends a ControllerReport
+    FrigateReport -> Ack               a device learns of frames that it has not answered
 """
 
 from __future__ import annotations
@@ -128,6 +129,19 @@ class EpisodeStarted(Tagged, kw_only=True, omit_defaults=True):
     seed: int
     client: int = 0
     """The client number of the StartEpisode that this replies to."""
+
+
+class FrigateReport(Tagged, kw_only=True):
+    """`drlctl frigate` to its device: counts of frames since the last report.
+
+    It is repeated until the device replies with Ack.
+    """
+
+    request_id: int
+    num_lost: Count = 0
+    """Frames that have failed, and so looked empty to Frigate."""
+    num_local: Count = 0
+    """Frames that the sender has computed itself."""
 
 
 class StatusQuery(Tagged, kw_only=True):

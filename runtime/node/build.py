@@ -34,6 +34,7 @@ from drlctl.runtime.node.features.audits import Auditor
 from drlctl.runtime.node.features.cache import RequestCache
 from drlctl.runtime.node.features.canary import Policies
 from drlctl.runtime.node.features.frame_filter import FrameFilter, Streams
+from drlctl.runtime.node.features.frigate import FrigateCounts
 from drlctl.runtime.node.features.releases import HeldRelease, Releases
 from drlctl.runtime.node.features.reports import DeviceReports, ServerReports
 from drlctl.runtime.node.features.service import Service
@@ -135,6 +136,7 @@ def assemble(node: NodeMachine, config: NodeConfig, dependencies: NodeDependenci
     device.observer.job = participant
     auditor = Auditor(device)
     node.plug(auditor, DeviceReports(device, releases, policies, auditor, config))
+    node.plug(FrigateCounts(node.counters))
     _plug_reuse(node, config.machine)
     return device
 

@@ -17,12 +17,14 @@ import logging
 import math
 import os
 from contextlib import suppress
+from hashlib import sha256
 from pathlib import Path
 
 import msgspec
 
 from drlctl.runtime.errors import InvalidRelease
-from drlctl.runtime.messages import ReleaseRef
+from drlctl.runtime.keys.identity import split_address
+from drlctl.runtime.messages import ReleaseRef, Tier
 from drlctl.runtime.messages.releases import KILLS
 from drlctl.runtime.storage.files import (
     encode_json,
@@ -43,6 +45,13 @@ class _Content(msgspec.Struct):
     """The last release, and the one before it."""
     deaths: dict[str, int] = {}
     """Number of deaths, by the hash of each release that has not passed its probation."""
+
+
+def name_record(tier: Tier, controller: str) -> str:
+    """The name of a node's record in its store, for the controller at this address."""
+    place, key = split_address(controller)
+    # A controller's key stays when its address changes.
+    return f"{tier}-{sha256((key or place).encode()).hexdigest()[:16]}.json"
 
 
 class ReleaseRecord:

@@ -20,6 +20,7 @@ from drlctl.runtime.keys.identity import split_address
 from drlctl.runtime.messages import (
     Decision,
     DeviceCall,
+    FrigateReport,
     ManifestQuery,
     Message,
     Offer,
@@ -164,7 +165,7 @@ class Session:
 
     def ask(
         self,
-        query: Submit | StatusQuery | ServiceQuery | ManifestQuery | DeviceCall,
+        query: Submit | StatusQuery | ServiceQuery | ManifestQuery | DeviceCall | FrigateReport,
         kind: type[Reply],
         timeout_s: float = CONNECT_S,
         *sent: np.ndarray,

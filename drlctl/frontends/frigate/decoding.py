@@ -14,6 +14,7 @@ from collections.abc import Sequence
 
 import numpy as np
 
+from drlctl.runtime.artifacts.manifest import Manifest
 from drlctl.runtime.artifacts.reading import Reading
 from drlctl.runtime.errors import InvalidModel, describe_unknown_name
 from drlctl.runtime.inference.boxes import Size, drop_duplicates, find_objects
@@ -50,6 +51,28 @@ def decode_outputs(outputs: Sequence[np.ndarray], model_type: str, size: Size) -
 
     reading = Reading(outputs=tuple(range(len(outputs))), boxes=layout)
     return select_objects(find_objects(outputs, reading, size, with_duplicates=True), layout, size)
+
+
+def read_objects(
+    outputs: Sequence[np.ndarray], manifest: Manifest, model_type: str, size: Size
+) -> np.ndarray:
+    """The objects that Frigate would find in the outputs of a drlctl model, for a frame of `size`.
+
+    If the model is not of `model_type`, the objects that drlctl's own decoding finds.
+    """
+    height, width = size
+    frame = manifest.frame
+    layout = manifest.reading.boxes
+    is_of_type = layout in LAYOUTS_OF_TYPE.get(model_type, ())
+    if is_of_type and model_type == "rfdetr":  # Frigate computes other scores than its maker
+        logits, boxes = (outputs[index] for index in manifest.reading.outputs)
+        found = decode_outputs([boxes, logits], model_type, frame[:2])
+        found[:, :4] = frame.to_image(found[:, :4], width, height, clip=False)
+        return found
+
+    found = find_objects(outputs, manifest.reading, frame[:2], with_duplicates=is_of_type)
+    found[:, :4] = frame.to_image(found[:, :4], width, height, clip=not is_of_type)
+    return select_objects(found, layout, size) if is_of_type else found
 
 
 def select_objects(candidates: np.ndarray, layout: str, size: Size) -> np.ndarray:

@@ -3,40 +3,63 @@
 Frigate is a video recorder that sends frames to an object detector. server.py receives its
 messages, and calls a Detector for each. In a handshake, Frigate names its model file, and sends
 that file if the reply says that it is missing. Then it sends frames. A frame goes to the drlctl
-device if that has the model. Otherwise the received file computes it in this process (received.py).
+device. If that is down or lacks the model, this process computes the frame, with a copy of the
+device's model (standby.py) or with the received file (received.py).
 """
 
 from __future__ import annotations
 
 import math
+import threading
 import time
-from functools import partial
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 from pathlib import Path, PurePosixPath
+from typing import NamedTuple
 
 import msgspec
 import numpy as np
 
 from drlctl.client.client import Client
-from drlctl.client.responses import InferenceResponse
-from drlctl.frontends.frigate.decoding import LAYOUTS_OF_TYPE, decode_outputs, select_objects
+from drlctl.client.responses import RequestFailed
+from drlctl.frontends.frigate.decoding import LAYOUTS_OF_TYPE, read_objects, select_objects
+from drlctl.frontends.frigate.device_watch import DeviceWatch
 from drlctl.frontends.frigate.protocol import (
     READY,
     Header,
+    check_model,
     describe_losses,
     encode_status,
+    read_tensor,
     to_image,
     to_rows,
 )
 from drlctl.frontends.frigate.received import ReceivedModels
+from drlctl.frontends.frigate.standby import StandbyModels
 from drlctl.runtime.artifacts.manifest import Manifest
-from drlctl.runtime.errors import InvalidConfig, InvalidInput, InvalidTensor, PeerLost, UnknownModel
+from drlctl.runtime.errors import InvalidConfig, InvalidInput, PeerLost, UnknownModel
 from drlctl.runtime.host.logs import log_state
-from drlctl.runtime.models.spec.preprocessing import describe_missing, list_missing
 from drlctl.runtime.transport.codecs.raw import Frame
 from drlctl.runtime.transport.sockets import is_local
 
 ASK_AGAIN_S = 5.0
 """Time after which the device is asked again for a model that it did not have."""
+DEADLINE_SHARE, LAST_SHARE = 0.8, 0.9
+"""Shares of Frigate's timeout.
+
+The first is a frame's deadline. At the second, Frigate gets no objects if there are none yet.
+"""
+
+LocalModel = Callable[[np.ndarray, str], tuple[np.ndarray, int, int]]
+"""Frigate's tensor and model type -> the objects, and the frame's height and width."""
+
+
+class Reply(NamedTuple):
+    """The reply to a request of Frigate."""
+
+    parts: list[bytes]
+    is_local: bool = False
+    """Whether this process has computed a frame in place of the device."""
 
 
 class FrigateConfig(msgspec.Struct, frozen=True, kw_only=True):
@@ -46,6 +69,8 @@ class FrigateConfig(msgspec.Struct, frozen=True, kw_only=True):
     """
 
     listen: str
+    address: str = ""
+    """The device's address; empty: the device of this host."""
     model: str = ""
     """The device's model for all frames; empty: the one with the name of Frigate's file."""
     timeout_s: float = 0.2
@@ -76,23 +101,33 @@ class Detector:
         self._received = ReceivedModels(config.received) if config.received is not None else None
         self._missing: tuple[str, float, str] = ("", -math.inf, "")
         """The last model that the device lacked, until when that is cached, and the error."""
+        self._standby = StandbyModels(config.address, LAST_SHARE * config.timeout_s)
+        self.watch = DeviceWatch(config.address, client, self._standby)
+        self._due_at_s: dict[int, float] = {}
+        """Each thread that waits for the device -> when Frigate gets no objects for its frame."""
+        self._computing = threading.Lock()
+        self._local_s = 0.0
+        """The time of the last frame that was computed here."""
+        if config.model:  # then frames need no handshake
+            self._standby.add(config.model)
 
     def handshake(self, file_name: str) -> bytes:
         """Tell whether the model is there.
 
         If not, Frigate sends its file, or reports that it cannot be loaded.
         """
+        name = self._choose_model(file_name)
+        self._standby.add(name)
         try:
-            self._describe(self._choose_model(file_name))
+            check_model(self._describe(name))
         except PeerLost as exc:
             log_state(
                 "Frigate has connected, but the device is not reached",
                 {"reason": str(exc)},
                 "warning",
             )
-            return self.answer_without_device(file_name)
         except InvalidInput as exc:
-            if self._received is None:
+            if self._received is None and self._standby.get(name) is None:
                 fix = (
                     "add Frigate's file with `drlctl models add` and give it to the device, or"
                     " name one of its models with --model"
@@ -104,16 +139,14 @@ class Detector:
                 )
                 # "available" keeps Frigate from sending its file.
                 return encode_status(model_available=True, model_loaded=False)
-            return self.answer_without_device(file_name)
-        return READY
+        return self.accept_handshake(file_name)
 
-    def answer_without_device(self, file_name: str) -> bytes:
-        """The reply to a handshake if the device may lack the model.
+    def accept_handshake(self, file_name: str) -> bytes:
+        """The reply that lets Frigate go on.
 
-        Frigate offers its file only now, so take it if allowed.
+        Frigate offers its file only now, so take it if allowed, unless a model is loaded here.
         """
-        wants_file = self._received is not None and not self._received.has(file_name)
-        if wants_file:
+        if self._received is not None and self._find_local_model(file_name) is None:
             return encode_status(model_available=False, model_loaded=False)
         return READY
 
@@ -124,42 +157,65 @@ class Detector:
         self._received.add(file_name, bytes(content), self._choose_model(file_name))
         return encode_status(model_saved=True, model_loaded=True)
 
-    def detect(
-        self, file_name: str, header: Header, content: Frame, deadline_at_s: float
-    ) -> list[bytes]:
-        """The parts of the reply to a frame.
+    def detect(self, file_name: str, header: Header, content: Frame, deadline_at_s: float) -> Reply:
+        """The reply to a frame.
 
         `file_name`: the model file that the connection named in its handshake.
         """
         with self._client.count_refusal():
-            if len(content) != math.prod(header.shape) * np.dtype(header.dtype).itemsize:
-                raise InvalidTensor(
-                    f"expected the bytes of {header.dtype}{list(header.shape)}, got {len(content)}"
-                    " bytes"
-                )
+            tensor = read_tensor(header, content)
 
-            tensor = np.frombuffer(content, header.dtype).reshape(header.shape)
+        name = self._choose_model(file_name)
+        due_at_s = deadline_at_s + (LAST_SHARE - DEADLINE_SHARE) * self._config.timeout_s
+        compute = self._find_local_model(file_name)
+        if compute is None or self._is_device_usable():
             try:
-                manifest = self._describe(self._choose_model(file_name))
-            except UnknownModel:
-                if self._received is None or not self._received.has(file_name):
+                with self._wait_for_device(due_at_s):
+                    return self._ask_device(name, tensor, header.model_type, deadline_at_s)
+            except PeerLost:
+                if compute is None:
                     raise
-                return [to_rows(*self._received.detect(tensor, header.model_type))]
+            except UnknownModel:
+                if compute is None:
+                    with self._client.count_refusal():
+                        raise
+
+        with self._take_turn(due_at_s):
+            return Reply([to_rows(*compute(tensor, header.model_type))], is_local=True)
+
+    def _is_device_usable(self) -> bool:
+        """Whether the device is connected, and has replied to the earlier frames."""
+        if not self._client.is_connected:
+            self.watch.mark_down("it is not connected")
+        elif time.perf_counter() >= min(self._due_at_s.copy().values(), default=math.inf):
+            self.watch.mark_down("it has not replied to a frame")
+        return not self.watch.is_down
+
+    @contextmanager
+    def _wait_for_device(self, due_at_s: float) -> Iterator[None]:
+        """Let other frames see it if the device hangs during the block."""
+        self._due_at_s[threading.get_ident()] = due_at_s
+        try:
+            yield
+        except PeerLost as exc:
+            if not isinstance(exc, RequestFailed):  # that would be a reply
+                self.watch.mark_down(str(exc))
+            raise
+        finally:
+            del self._due_at_s[threading.get_ident()]
+
+    def _ask_device(
+        self, name: str, tensor: np.ndarray, model_type: str, deadline_at_s: float
+    ) -> Reply:
+        manifest = self._describe(name)
+        with self._client.count_refusal():
+            check_model(manifest)
             image = to_image(tensor, manifest)
 
-        found, response = self._find_objects(image, manifest, header.model_type, deadline_at_s)
-        return [*describe_losses(response.outcome.losses), to_rows(found, *image.shape[:2])]
-
-    def _find_objects(
-        self, image: np.ndarray, manifest: Manifest, model_type: str, deadline_at_s: float
-    ) -> tuple[np.ndarray, InferenceResponse]:
-        """The objects that Frigate would find.
-
-        If the model is not of `model_type`, the objects that drlctl's own decoding finds.
-        """
-        height, width, _ = image.shape
-        ask = partial(
-            self._client.infer,
+        layout = manifest.reading.boxes
+        is_of_type = layout in LAYOUTS_OF_TYPE.get(model_type, ())
+        needs_outputs = is_of_type and model_type == "rfdetr"
+        response = self._client.infer(
             image,
             model=manifest.model,
             deadline_s=max(1e-3, deadline_at_s - time.perf_counter()),
@@ -168,24 +224,44 @@ class Detector:
             tenant=self._config.tenant,
             max_similarity=self._config.max_similarity,
             exact=self._config.exact,
+            tensors=needs_outputs,
+            duplicates=is_of_type and not needs_outputs,
         )
-        layout = manifest.reading.boxes
-        is_of_type = layout in LAYOUTS_OF_TYPE.get(model_type, ())
-        if is_of_type and model_type == "rfdetr":  # Frigate computes other scores than its maker
-            response = ask(tensors=True)
-            outputs = list(response.tensors.values())
-            logits, boxes = (outputs[index] for index in manifest.reading.outputs)
-            found = decode_outputs([boxes, logits], model_type, manifest.frame[:2])
-            found[:, :4] = manifest.frame.to_image(found[:, :4], width, height, clip=False)
-            return found, response
 
-        response = ask(duplicates=is_of_type)
-        found = np.array(
-            [(*one.corners, one.number, one.probability) for one in response.objects]
-        ).reshape(-1, 6)
-        if is_of_type:
-            found = select_objects(found, layout, (height, width))
-        return found, response
+        size = image.shape[:2]
+        if needs_outputs:
+            found = read_objects(list(response.tensors.values()), manifest, model_type, size)
+        else:
+            found = np.array(
+                [(*one.corners, one.number, one.probability) for one in response.objects]
+            ).reshape(-1, 6)
+            found = select_objects(found, layout, size) if is_of_type else found
+        return Reply([*describe_losses(response.outcome.losses), to_rows(found, *size)])
+
+    def _find_local_model(self, file_name: str) -> LocalModel | None:
+        """The model that can replace the device: its own, or else Frigate's file."""
+        if (copy := self._standby.get(self._choose_model(file_name))) is not None:
+            return copy.detect
+        if self._received is not None and self._received.has(file_name):
+            return self._received.detect
+        return None
+
+    @contextmanager
+    def _take_turn(self, due_at_s: float) -> Iterator[None]:
+        """Compute one frame at a time, and drop a frame whose turn would come too late.
+
+        Otherwise the frames of several detectors could make each other late.
+        """
+        left_s = due_at_s - time.perf_counter()
+        if left_s <= 0 or not self._computing.acquire(timeout=max(0.0, left_s - self._local_s)):
+            raise PeerLost("the device is down, and there was no time to compute the frame here")
+
+        began_at_s = time.perf_counter()
+        try:
+            yield
+            self._local_s = time.perf_counter() - began_at_s
+        finally:
+            self._computing.release()
 
     def _choose_model(self, file_name: str) -> str:
         return self._config.model or PurePosixPath(file_name).stem or "(no name)"
@@ -196,15 +272,7 @@ class Detector:
             raise UnknownModel(message)
 
         try:
-            manifest = self._client.describe(name)
+            return self._client.describe(name)
         except UnknownModel as exc:
             self._missing = (name, time.perf_counter() + ASK_AGAIN_S, str(exc))
             raise
-
-        if unknown := list_missing(manifest.origins):
-            raise InvalidInput(describe_missing(manifest.model, unknown))
-        if not manifest.is_detector:
-            raise InvalidInput(
-                f"{manifest.model} is not a detector; add it with --prediction-type boxes"
-            )
-        return manifest

@@ -12,6 +12,7 @@ Source: frigate/detectors/plugins/zmq_ipc.py of Frigate 0.18.
 
 from __future__ import annotations
 
+import math
 from typing import Annotated, Literal
 
 import msgspec
@@ -19,6 +20,7 @@ import numpy as np
 
 from drlctl.runtime.artifacts.manifest import Manifest
 from drlctl.runtime.errors import InvalidInput, InvalidTensor
+from drlctl.runtime.models.spec.preprocessing import describe_missing, list_missing
 from drlctl.runtime.transport.codecs.raw import Frame
 
 NUM_ROWS = 20
@@ -55,6 +57,15 @@ def read_message(parts: list[Frame]) -> tuple[Header, Frame]:
         raise InvalidInput(f"expected a header of Frigate: {exc}") from exc
 
 
+def read_tensor(header: Header, content: Frame) -> np.ndarray:
+    """The tensor of a frame. Raises InvalidTensor."""
+    if len(content) != math.prod(header.shape) * np.dtype(header.dtype).itemsize:
+        raise InvalidTensor(
+            f"expected the bytes of {header.dtype}{list(header.shape)}, got {len(content)} bytes"
+        )
+    return np.frombuffer(content, header.dtype).reshape(header.shape)
+
+
 def encode_status(**flags: bool) -> bytes:
     """The reply to a handshake or to a model's file."""
     return msgspec.json.encode(flags)
@@ -69,6 +80,16 @@ def describe_losses(losses: str) -> list[bytes]:
             {"shape": (NUM_ROWS, 6), "dtype": "float32", "exact": False, "produced_by": losses}
         )
     ]
+
+
+def check_model(manifest: Manifest) -> None:
+    """Raise InvalidInput unless the model can find objects in Frigate's frames."""
+    if unknown := list_missing(manifest.origins):
+        raise InvalidInput(describe_missing(manifest.model, unknown))
+    if not manifest.is_detector:
+        raise InvalidInput(
+            f"{manifest.model} is not a detector; add it with --prediction-type boxes"
+        )
 
 
 def to_image(tensor: np.ndarray, manifest: Manifest) -> np.ndarray:

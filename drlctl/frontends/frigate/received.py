@@ -1,6 +1,6 @@
 """The model file that Frigate has sent.
 
-It runs whole in this process, until the device has a model of that name.
+It runs whole in this process while the device is down, or has no model of that name.
 """
 
 from __future__ import annotations
@@ -69,7 +69,7 @@ class ReceivedModels:
             "to_offload": f"{shlex.join(add)} --samples IMAGES",
         }
         log_state(
-            "Frigate's model is loaded; it runs here, without offloading, if the device lacks it",
+            "Frigate's model is loaded; it runs here if the device is down or lacks it",
             details,
             "warning",
         )

@@ -71,6 +71,10 @@ SATURATED = (
     " use a faster device"
 )
 FALLBACKS = ("no_decision", "bad_decisions", "decision_timeouts", "decided_again")
+FRIGATE_LOST = (
+    "has lost {} of Frigate's recent frames, which Frigate took for empty; the log of"
+    " `drlctl frigate` says why"
+)
 
 
 class RecentFaults:
@@ -86,6 +90,8 @@ class RecentFaults:
         self._since: deque[tuple[float, int, Mapping[str, int]]] = deque()
         """The time of each change, and the number of ended requests and the counters after it."""
         self._num_ended = 0
+        self._num_lost = 0
+        """All frames that `drlctl frigate` has reported as lost."""
         self._slo_s: float | None = None
 
     def follow_slo(self, slo_s: float, counters: Mapping[str, int]) -> None:
@@ -117,6 +123,12 @@ class RecentFaults:
             faults["requests"] = (
                 f"has {verb} {num_failed} of its last {num_ended} requests: {remedy}"
             )
+
+        num_lost = recent["frigate_lost"]
+        if num_lost >= FEWEST_FAULTS and num_lost > allowed_share * num_ended:
+            sentences = (faults.get("requests"), FRIGATE_LOST.format(num_lost))
+            faults["requests"] = ". It ".join(filter(None, sentences))
+
         if num_fallbacks >= FEWEST_FAULTS and num_fallbacks > FALLBACK_SHARE * num_ended:
             faults["fallback"] = (
                 f"has fallen back {num_fallbacks} times in its last {num_ended} requests; its log"
@@ -129,8 +141,11 @@ class RecentFaults:
 
         It stores a new change, and forgets those that are too old.
         """
-        if (num_ended := self._count_ended(counters)) != self._num_ended:
+        num_ended = self._count_ended(counters)
+        num_lost = counters.get("frigate_lost", 0)
+        if (num_ended, num_lost) != (self._num_ended, self._num_lost):
             self._num_ended = num_ended
+            self._num_lost = num_lost
             self._since.append((at_s, num_ended, dict(counters)))
 
         while self._since:
@@ -140,7 +155,7 @@ class RecentFaults:
                 break
             self._before = self._since.popleft()[2]
 
-        names = ("results", "waited_for_cpu", *self._failures, *FALLBACKS)
+        names = ("results", "waited_for_cpu", "frigate_lost", *self._failures, *FALLBACKS)
         return {name: counters.get(name, 0) - self._before.get(name, 0) for name in names}
 
     def _count_ended(self, counters: Mapping[str, int]) -> int:

@@ -29,7 +29,6 @@ import threading
 import time
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
-from hashlib import sha256
 from typing import Protocol
 
 import msgspec
@@ -59,7 +58,6 @@ from drlctl.runtime.errors import (
 )
 from drlctl.runtime.host.job_thread import JobThread
 from drlctl.runtime.host.logs import log_state
-from drlctl.runtime.keys.identity import split_address
 from drlctl.runtime.keys.keyring import Keyring
 from drlctl.runtime.messages import NodeReport, Outcome, Refused, ReleaseRef, ReleaseView, Rollout
 from drlctl.runtime.messages.download import DownloadMeter
@@ -67,7 +65,7 @@ from drlctl.runtime.messages.health import MAX_ERROR_CHARS, Condition
 from drlctl.runtime.messages.releases import INTERRUPTED
 from drlctl.runtime.node.config import NodeConfig
 from drlctl.runtime.node.emulation import EmulatedLinks
-from drlctl.runtime.node.release_record import ReleaseRecord
+from drlctl.runtime.node.release_record import ReleaseRecord, name_record
 from drlctl.runtime.node.workers.channel import MeasurePower
 from drlctl.runtime.node.workers.memory_plan import MemoryPlan
 from drlctl.runtime.node.workers.provision import Provision, StoppableSession
@@ -198,10 +196,8 @@ class ReleaseLoader(JobThread[Job, ReleaseLoaded]):
 
         Empty until the node has its first release.
         """
-        place, key = split_address(config.controller)
-        # A controller's key stays when its address changes.
-        name = sha256((key or place).encode()).hexdigest()[:16]
-        self.record = ReleaseRecord(self._store.directory / f"{config.tier}-{name}.json")
+        record_name = name_record(config.tier, config.controller)
+        self.record = ReleaseRecord(self._store.directory / record_name)
 
     @property
     def _controller(self) -> str:

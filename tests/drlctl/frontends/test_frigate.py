@@ -4,33 +4,48 @@ from __future__ import annotations
 
 import json
 import signal
+import socket
 import subprocess
 import sys
+import threading
+from functools import partial
 from pathlib import Path
 from typing import Any
 
 import numpy as np
+import psutil
 import pytest
 import zmq
 from msgspec.structs import replace
 
 from drlctl.client.client import Client
-from drlctl.frontends.frigate.detector import FrigateConfig
+from drlctl.frontends.frigate.detector import Detector, FrigateConfig
 from drlctl.frontends.frigate.protocol import to_image
 from drlctl.runtime.artifacts.manifest import load_manifest
 from drlctl.runtime.errors import InvalidConfig
+from drlctl.runtime.messages import Ack, FrigateReport
 from drlctl.runtime.node.launch import launch_node
+from drlctl.runtime.transport.session import Session
+from drlctl.runtime.transport.sockets import Context
 from tests.support.live.frigate import FLOATS, READY, detector, plugin_for
 from tests.support.live.http_device import device_config
 from tests.support.live.node_thread import serving
 from tests.support.live.own_models import node_config
 from tests.support.live.processes import ENVIRONMENT, until
+from tests.support.live.sites import environment, free_address, invoke_cli, running
 from tests.support.models.tomato_images import LIMIT_S, tomato
 
 pytestmark = pytest.mark.timed
 
 FOUND = [1, 1, 8 / 64, 16 / 64, 40 / 64, 32 / 64]
 """Class, score, y1, x1, y2, x2."""
+
+
+def count_frames(device: str) -> tuple[int, int]:
+    """The frames that a device knows as lost, and as computed in its place."""
+    with Context() as context, Session(context, device) as session:
+        counters = session.status(LIMIT_S).counters
+    return counters.get("frigate_lost", 0), counters.get("frigate_local", 0)
 
 
 def test_every_form_of_a_frame_gives_the_same_row(device: str) -> None:
@@ -188,9 +203,80 @@ def test_the_file_is_taken_while_the_device_is_away(
             ]
             is True
         )
-        assert plugin.handshake() == READY
+        assert (plugin.handshake(), plugin.detect()) == (READY, [pytest.approx(FOUND)])
         with serving(replace(node_config("device", models["net"]), listen=address)):
-            until(lambda: plugin.detect() == [pytest.approx(FOUND)], LIMIT_S)
+            assert plugin.detect() == [pytest.approx(FOUND)]
+            until(lambda: count_frames(address) == (0, 2), LIMIT_S)
+
+
+def test_frames_do_not_pile_up_behind_a_slow_local_model(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    """Their computations would take the CPU from a device that starts."""
+    is_done, frames = threading.Event(), []
+
+    def compute_slowly(tensor: np.ndarray, _: str) -> None:
+        frames.append(tensor)
+        is_done.wait(LIMIT_S)
+
+    monkeypatch.setattr(Detector, "_find_local_model", lambda *_: compute_slowly)
+    with detector(f"ipc://{tmp_path}/device", timeout_s=0.05, model="tomatoes") as plugin:
+        until(lambda: plugin.detect() == [] and frames != [], LIMIT_S)
+        assert [plugin.detect() for _ in range(3)] == [[]] * 3
+        assert len(frames) == 1
+        is_done.set()
+    assert "lost frames were not reported" in caplog.text
+
+
+def test_a_repeated_report_counts_once(device: str) -> None:
+    num_lost, num_local = count_frames(device)
+    with Context() as context, Session(context, device) as session:
+        for request_id in (1, 1, 2):
+            report = FrigateReport(request_id=request_id, num_lost=1, num_local=5)
+            session.ask(report, Ack, LIMIT_S)
+    assert count_frames(device) == (num_lost + 2, num_local + 10)
+
+
+@pytest.mark.long
+def test_frames_keep_their_objects_without_the_device_and_lost_ones_are_a_problem(
+    models: dict[str, Path],
+    tmp_path: Path,
+    monkeypatch: pytest.MonkeyPatch,
+    caplog: pytest.LogCaptureFixture,
+) -> None:
+    caplog.set_level("INFO", "drlctl.state")
+    monkeypatch.setattr("drlctl.frontends.frigate.server.HANDSHAKE_S", LIMIT_S)
+    for name, value in environment(tmp_path).items():
+        monkeypatch.setenv(name, value)
+    start = partial(running, tmp_path, DRLCTL_MODELS=str(models["tomatoes"].parent))
+    device = free_address()
+    ports = [f"--listen={free_address()}", f"--node-listen={device}", "--node-http="]
+    ports.append(f"--http={free_address().removeprefix('tcp://')}")
+    init = ["init", "tomatoes", "--tier=device", "--address=127.0.0.1", *ports]
+
+    with start(*init) as site:
+        assert any("Dashboard" in line for line in site.stdout)
+        (node,) = [each for each in psutil.Process(site.pid).children() if "join" in each.cmdline()]
+        with detector("", timeout_s=2.0) as plugin:
+            assert (plugin.handshake(), plugin.detect()) == (READY, [pytest.approx(FOUND)])
+            node.suspend()
+            try:  # only the first frame waits for a device that hangs
+                assert [plugin.detect() for _ in range(3)] == [[], *[[pytest.approx(FOUND)]] * 2]
+            finally:
+                node.resume()
+            until(lambda: count_frames(device) == (1, 2), LIMIT_S)
+        site.terminate()
+        site.wait(LIMIT_S)
+
+    with detector("") as plugin:  # it has never seen the device
+        assert (plugin.handshake(), plugin.detect()) == (READY, [pytest.approx(FOUND)])
+        assert [plugin.detect(np.nan * FLOATS) for _ in range(3)] == [[]] * 3
+        caplog.clear()
+        with start(*init) as site:
+            assert any("Dashboard" in line for line in site.stdout)
+            until(lambda: count_frames(device) == (3, 1), LIMIT_S)
+            until(lambda: "lost 3 of Frigate's" in invoke_cli("status").stdout, LIMIT_S)
+            until(lambda: "the device is back" in caplog.text, LIMIT_S)
 
 
 @pytest.mark.long
@@ -228,8 +314,15 @@ def test_the_command_serves_until_sigterm_and_only_this_host(device: str, tmp_pa
         "--timeout",
         "9",
     ]
-    with subprocess.Popen(command, stdout=subprocess.PIPE, env=ENVIRONMENT) as server:
+    variables = {"NOTIFY_SOCKET": str(tmp_path / "notify"), "WATCHDOG_USEC": "200000"}
+    with (
+        socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as systemd,
+        subprocess.Popen(command, stdout=subprocess.PIPE, env=ENVIRONMENT | variables) as server,
+    ):
         try:
+            systemd.bind(variables["NOTIFY_SOCKET"])
+            systemd.settimeout(LIMIT_S)
+            assert [systemd.recv(99), systemd.recv(99)] == [b"READY=1", b"WATCHDOG=1"]
             assert server.stdout is not None
             with plugin_for(json.loads(server.stdout.readline())["address"]) as plugin:
                 assert (plugin.handshake(), plugin.detect()) == (READY, [pytest.approx(FOUND)])

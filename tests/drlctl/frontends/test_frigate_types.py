@@ -21,11 +21,16 @@ import numpy as np
 import onnxruntime as ort
 import pytest
 
+from drlctl.frontends.frigate.protocol import to_rows
+from drlctl.frontends.frigate.standby import StandbyModel
+from drlctl.runtime.artifacts.manifest import load_manifest
+from drlctl.runtime.artifacts.segments import list_files
+from drlctl.runtime.artifacts.store import ArtifactStore
 from drlctl.runtime.models.added.spec import add_spec
 from drlctl.runtime.models.build import build_spec
 from drlctl.runtime.models.spec.options import ModelOptions
 from drlctl.runtime.models.spec.settings import Settings
-from tests.support.live.frigate import READY, detector
+from tests.support.live.frigate import detector
 from tests.support.live.node_thread import serving
 from tests.support.live.own_models import node_config
 from tests.support.models import onnx_files
@@ -122,7 +127,7 @@ def write_detector(folder: Path, layout: str, seed: int = 0) -> Path:
 
 @pytest.mark.timed
 @pytest.mark.parametrize("layout", TYPES)
-def test_an_added_and_a_received_model_give_frigates_rows(
+def test_an_added_a_received_and_a_standby_model_give_frigates_rows(
     layout: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("DRLCTL_MODELS", str(tmp_path))
@@ -138,7 +143,7 @@ def test_an_added_and_a_received_model_give_frigates_rows(
         serving(node_config("device", folder)) as device,
         detector(device.address, received=tmp_path) as plugin,
     ):
-        assert plugin.handshake("net.onnx") == READY
+        assert not plugin.handshake("net.onnx")["model_available"], "nothing else could stand by"
         np.testing.assert_allclose(
             plugin.detect(make_frame(layout), TYPES[layout]), expected, atol=1e-4
         )
@@ -147,6 +152,14 @@ def test_an_added_and_a_received_model_give_frigates_rows(
         np.testing.assert_allclose(
             plugin.detect(make_frame(layout), TYPES[layout]), expected, atol=1e-4
         )
+
+    manifest = load_manifest(folder)
+    store = ArtifactStore(tmp_path / "files", 1 << 30)
+    for stored in list_files(manifest, "device"):
+        store.keep(stored.sha256, (folder / stored.path).read_bytes())
+    found = StandbyModel(manifest, store).detect(make_frame(layout), TYPES[layout])
+    rows = np.frombuffer(to_rows(*found), np.float32).reshape(20, 6)
+    np.testing.assert_allclose(rows[rows.any(axis=1)], expected, atol=1e-4)
 
 
 def import_plugin(checkout: Path) -> Any:

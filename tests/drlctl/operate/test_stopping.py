@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import shlex
 import subprocess
 import sys
 from pathlib import Path
@@ -20,7 +21,7 @@ from drlctl.site.folder import RELEASES_NAME, occupy
 from drlctl.site.machine import NodeOptions
 from drlctl.site.releases import NUM_KEPT
 from tests.support.live.own_models import add_net
-from tests.support.live.sites import NO_IMAGE_CODECS, invoke_cli
+from tests.support.live.sites import NO_IMAGE_CODECS, environment, invoke_cli
 
 pytestmark = pytest.mark.slow
 
@@ -38,9 +39,13 @@ def as_root(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> list[str]:
     """The commands that ran as root, on a host with the services of the site `tmp_path/site`."""
     commands: list[str] = []
     monkeypatch.setattr(systemd_units, "UNIT_DIR", tmp_path)
-    monkeypatch.setattr(
-        systemd_units, "_run_as_root", lambda *words: commands.append(" ".join(words))
-    )
+
+    def record(*words: str, text: str = "", step: str = "") -> None:
+        commands.append(" ".join(words))
+        if text:
+            Path(words[-1]).write_text(text)
+
+    monkeypatch.setattr(systemd_units, "_run_as_root", record)
 
     site = tmp_path / "site"
     prepare_site(site)
@@ -71,6 +76,45 @@ def test_services_are_stopped_and_the_site_stays(as_root: list[str], tmp_path: P
         f"systemctl disable --now --quiet drlctl-{name}.service" for name in ("node", "controller")
     ]
     assert (tmp_path / "site" / "keys").exists()
+
+
+def test_frigates_service_gets_its_options_and_is_uninstalled(
+    as_root: list[str], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("drlctl.operate.services.check_systemd", lambda: None)
+    monkeypatch.chdir(tmp_path)
+    for name, value in environment(tmp_path).items():
+        monkeypatch.setenv(name, value)
+    command = ["frigate", "--service", "--timeout=500ms", "--accept-models=sent", "--exact"]
+    assert "drlctl join TOKEN" in invoke_cli(*command).stderr
+
+    prepare_node(tmp_path / "site", "door", "device", NodeOptions())
+    assert "fixed address" in invoke_cli(*command, "--listen=tcp://127.0.0.1:*").stderr
+    assert "does not exist" in invoke_cli(*command, "--listen=ipc://my cams/detector").stderr
+    assert as_root == []
+
+    (tmp_path / "my cams").mkdir()
+    assert invoke_cli(*command, "--listen=ipc://my cams/detector").exit_code == 0
+    assert as_root[-1] == "systemctl restart --quiet drlctl-frigate.service"
+    unit = tmp_path / "drlctl-frigate.service"
+    lines = unit.read_text().splitlines()
+    (start,) = [line for line in lines if line.startswith("ExecStart=")]
+    assert set(shlex.split(start)) >= {
+        f"--listen=ipc://{tmp_path}/my cams/detector",
+        f"--accept-models={tmp_path}/sent",
+        "--timeout=0.5s",
+        "--exact",
+    }
+    assert set(lines) >= {
+        f'Environment="DRLCTL_MACHINE={tmp_path}/site/node"',
+        f'ReadWritePaths="{tmp_path}/my cams"',
+        f'ReadWritePaths="{tmp_path}/sent"',
+    }
+
+    assert "Frigate now sees no objects" in invoke_cli("down").stdout
+    assert "systemctl disable --now --quiet drlctl-frigate.service" in as_root
+    assert invoke_cli("down", "--uninstall", "--yes").exit_code == 0
+    assert f"rm -- {unit}" in as_root
 
 
 def test_uninstalling_asks_first(as_root: list[str], tmp_path: Path) -> None:

@@ -59,7 +59,10 @@ def detector(device: str, timeout_s: float = 9.0, **settings: Any) -> Iterator[P
     """Run a Frigate server for the device at this address, and yield a connected plugin."""
     with Client(device) as client:
         server = FrigateServer(
-            FrigateConfig(listen="tcp://127.0.0.1:*", timeout_s=timeout_s, **settings), client
+            FrigateConfig(
+                listen="tcp://127.0.0.1:*", address=device, timeout_s=timeout_s, **settings
+            ),
+            client,
         )
         thread = threading.Thread(target=server.run)
         thread.start()

@@ -30,6 +30,10 @@ def test_misses_of_an_earlier_slo_never_return_as_a_warning() -> None:
         ),
         ({"failed_deadline": 10, "waited_for_cpu": 3}, "CPU is saturated"),
         ({"failed_internal": 10, "waited_for_cpu": 3}, "the model failed"),
+        ({"frigate_lost": 2}, ""),
+        ({"frigate_lost": 5, "results": 100}, ""),
+        ({"frigate_lost": 3}, "has lost 3 of Frigate's recent frames"),
+        ({"frigate_lost": 9, "failed_deadline": 4}, "add a server. It has lost 9 of Frigate's"),
         ({"results": 2, "bad_decisions": 2}, ""),
         ({"results": 15, "bad_decisions": 3}, ""),
         ({"results": 14, "bad_decisions": 3}, "has fallen back 3 times"),
@@ -41,6 +45,14 @@ def test_a_warning_needs_several_faults_and_names_their_cause(
     text = "".join(RecentFaults("device").find(counters, None, 0.0).values())
     assert words in text
     assert bool(text) == bool(words)
+
+
+def test_lost_frames_are_a_warning_for_a_minute_from_their_report() -> None:
+    faults = RecentFaults("device")
+    faults.find({"results": 50}, None, 0.0)
+    faults.find({"results": 50, "frigate_lost": 30}, None, 100.0)
+    later = {"results": 100, "frigate_lost": 30}
+    assert [bool(faults.find(later, None, at_s)) for at_s in (159.0, 160.0)] == [True, False]
 
 
 @pytest.mark.parametrize(("num_later", "lasts_s"), [(20, 60), (19, 3600)])
