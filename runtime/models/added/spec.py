@@ -216,7 +216,7 @@ def _add_preprocessing(
     adapted = adapt_preprocessing(network.published, known)
     certain = [source for source in (*given, *adapted, *sources) if source.origin != ASSUMED]
     implied = imply_preprocessing(
-        replace(merge(certain)[0], prediction_type=known.prediction_type, boxes=known.boxes)
+        replace(merge(certain)[0], prediction_type=known.prediction_type, boxes=spec.reading.boxes)
     )
     missing = find_missing([*certain, *implied], own, channels)
     if missing and _wants_images(data, options):

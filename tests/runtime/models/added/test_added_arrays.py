@@ -291,7 +291,7 @@ def test_sensor_windows_are_quantised(tmp_path: Path) -> None:
             "has the arrays input_mask, but",
         ),
         ({"input_ids": np.zeros((40, LENGTH), complex)}, InvalidDataset, "cannot be sent"),
-        ({"labels": None}, InvalidDataset, "has no array 'labels'"),
+        ({"labels": None}, InvalidDataset, "has no array or column 'labels'"),
         (
             {"labels": np.full(40, NUM_CLASSES)},
             InvalidDataset,
