@@ -17,6 +17,8 @@ from drlctl.runtime.host.limits import check_free_memory
 from drlctl.runtime.storage.files import list_visible
 
 SUFFIX = ".wav"
+MAX_BYTES = 256 << 20
+"""Largest size of a file, which is 25 minutes in the quality of a CD."""
 MIN_RATE_HZ = 1000
 MAX_RATE_HZ = 768_000
 """The range of sampling rates that are resampled."""
@@ -111,6 +113,10 @@ def _read(file: Path | bytes) -> tuple[int, np.ndarray]:
         from scipy.io import wavfile  # takes 0.2 s, which clients without sounds need not wait
 
     try:
+        if (file.stat().st_size if isinstance(file, Path) else len(file)) > MAX_BYTES:
+            raise ValueError(
+                f"it has more than {MAX_BYTES >> 20} MiB, the limit; give a part of it"
+            )
         # About metadata.
         with warnings.catch_warnings(action="ignore", category=wavfile.WavFileWarning):
             return wavfile.read(file if isinstance(file, Path) else io.BytesIO(file))

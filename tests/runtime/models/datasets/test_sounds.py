@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import io
+import os
 import struct
 import uuid
 from pathlib import Path
@@ -152,3 +153,10 @@ def test_a_small_machine_refuses_a_long_sound(monkeypatch: pytest.MonkeyPatch) -
     monkeypatch.setattr("drlctl.runtime.host.limits.read_free_memory_bytes", lambda: 50e6)
     with pytest.raises(OutOfMemory, match="needs 48 MB"):
         read_samples(file.getvalue(), 8000)
+
+
+def test_too_large_a_file_is_refused_unread(tmp_path: Path) -> None:
+    wavfile.write(path := tmp_path / "day.wav", 8000, np.zeros(8, np.int16))
+    os.truncate(path, 257 << 20)
+    with pytest.raises(InvalidDataset, match=r"day\.wav.*more than 256 MiB"):
+        read_samples(path, 8000)
