@@ -67,9 +67,10 @@ def release_trained(
     """Order the rollout of a trained version.
 
     Raises InvalidRelease unless it is better than the version that the site serves and harms no
-    class or client, and like `publish`. That was measured on the devices' data, which count
-    for more than the model's stored examples.
+    class or client, and like `check_trained` and `publish`.
     """
+    from drlctl.operate.versions.verdict import check_trained  # it imports scipy
+
     override = f"`drlctl release {quote(version.folder)} --force` releases it anyway"
     if not version.comparison.is_better:
         raise InvalidRelease(f"{version.describe()}; {override}")
@@ -84,6 +85,8 @@ def release_trained(
             f"the job was compared with version {version.old_version} of {version.model!r}, but the"
             f" site serves {served}; {override}"
         )
+
+    check_trained(site, Path(version.folder), override)
     return publish(site, [Path(version.folder)], mode=mode, force=True, tell=tell)
 
 

@@ -11,6 +11,7 @@ earlier ones.
 
 from __future__ import annotations
 
+import math
 import reprlib
 from collections.abc import Sequence
 from pathlib import Path
@@ -31,7 +32,8 @@ from drlctl.operate.versions.replay import (
 from drlctl.runtime.artifacts.examples import SPLITS, load_exit_results
 from drlctl.runtime.artifacts.manifest import Manifest, load_manifest
 from drlctl.runtime.artifacts.reading import BOXES, CLASS, LABELS
-from drlctl.runtime.errors import UnknownModel
+from drlctl.runtime.errors import InvalidRelease, UnknownModel
+from drlctl.site.releases import ReleaseFolder
 
 MAX_LOSS = 0.02
 """A larger loss of accuracy stops a release, unless it may be chance."""
@@ -61,6 +63,30 @@ def compare_versions(served_dir: Path, new_dir: Path) -> Finding:
     if not findings:
         return Finding(f"is not checked for accuracy, because {obstacle}")
     return next((finding for finding in findings if finding.is_worse), findings[0])
+
+
+def check_trained(site: Path, new_dir: Path, override: str) -> None:
+    """Raise InvalidRelease if a job's result is clearly worse on the served labelled examples.
+
+    The job has measured it on the devices' data, whose labels may be wrong. Training is meant to
+    change predictions, and may replace all classes, so neither counts against it. `override`
+    tells how to release it anyway.
+    """
+    releases = ReleaseFolder(site)
+    number = releases.find_present()
+    new = load_manifest(new_dir)
+    for model in releases.read(number).release.models if number else ():
+        if model.model != new.model:
+            continue
+        served = releases.manifest(model)
+        if not has_true_labels(served) or _describe_mismatch(served, new):
+            continue
+        finding = compare_versions(releases.get_model_dir(model), new_dir)
+        if finding.is_worse:
+            raise InvalidRelease(
+                f"on the model's stored examples, the new version of {new.model} {finding.text};"
+                f" check the labels of the devices' data; {override}"
+            )
 
 
 def _compare(served_dir: Path, new_dir: Path) -> tuple[list[Finding], str]:
@@ -208,8 +234,9 @@ def _compare_predictions(
 
     agreement = float(np.mean(scores))
     num_differing = sum(score < MIN_AGREEMENT for score in scores)
+    percent = math.floor(100 * round(agreement, 4))  # so that 59.6 does not read as the limit
     text = (
-        f"has an agreement of {agreement:.0%} with the served one on {len(examples)} examples"
+        f"has an agreement of {percent}% with the served one on {len(examples)} examples"
         f" without labels{_describe_lacking(before, after)}"
     )
     is_strong = agreement < MIN_AGREEMENT and num_differing >= min(MIN_DIFFERING, len(pairs) / 2)

@@ -5,17 +5,21 @@ from __future__ import annotations
 import os
 import tempfile
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 
 import numpy as np
 import pytest
 from PIL import Image
 
+from drlctl.experiments.studies.fit.run import TrainedVersion
 from drlctl.operate.founding import prepare_site
 from drlctl.operate.publishing import publish
+from drlctl.operate.releasing import release_trained
 from drlctl.operate.versions.agreement import score_agreement
 from drlctl.operate.versions.verdict import compare_versions
 from drlctl.runtime.artifacts.examples import EXAMPLES_NAME
+from drlctl.runtime.artifacts.manifest import load_manifest
 from drlctl.runtime.errors import InvalidRelease
 from drlctl.runtime.models.added.spec import add_spec
 from drlctl.runtime.models.build import build_spec
@@ -88,6 +92,38 @@ def test_a_worse_version_needs_force_and_a_rollback_does_not(
     order_rollback(site)
     carry_out(site)
     assert ReleaseFolder(site).find_present() == 2
+
+
+@pytest.mark.parametrize(
+    ("examples", "classes", "is_refused"),
+    [("data", RGB, True), ("samples", RGB, False), ("data", ("milk", "tea", "rice"), False)],
+)
+def test_a_trained_version_must_pass_the_labelled_examples_too(
+    tmp_path: Path, examples: str, classes: tuple[str, ...], *, is_refused: bool
+) -> None:
+    """It is better on the devices, whose folders may have each other's names."""
+    site = tmp_path / "site"
+    served, new = (
+        build_classifier(**{examples: "photos"}),
+        build_classifier(SHIFTED, classes=classes),
+    )
+    prepare_site(site)
+    publish(site, [served], settings=[NO_IMAGE_CODECS])
+    carry_out(site)
+
+    better: Any = SimpleNamespace(is_better=True)
+    version = TrainedVersion(
+        model="net",
+        version=load_manifest(new).version,
+        old_version=load_manifest(served).version,
+        folder=str(new),
+        comparison=better,
+    )
+    if is_refused:
+        with pytest.raises(InvalidRelease, match=r"stored examples.* 0\.0% .*--force"):
+            release_trained(site, version)
+    else:
+        assert release_trained(site, version)[0].number == 2
 
 
 def test_classifiers_are_compared_by_the_names_of_their_classes() -> None:
