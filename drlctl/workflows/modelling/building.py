@@ -293,23 +293,23 @@ def resolve_model(
     has_new_options = needs_samples(name, samples) or needs_preset(name, preprocess)
     if not is_source(target):
         if has_new_options:
-            source_file = _find_source_again(name, "--samples" if samples else "--preprocess")
-            _prepare(source_file, options, ask)
+            _prepare(_find_source_again(options), options, ask)
         return name
 
     folder = find_folder(name)
     source = read_source(name)
     is_current = folder and source and source.fingerprint == fingerprint_source(target)
-    if not is_current or has_new_options:
-        if folder and (source is None or read_addition(name) is None):
-            # A file such as resnet.onnx has the same name as its model.
-            if target == name and not has_new_options:
-                return name
-            raise InvalidConfig(
-                f"preparing {target} would replace your model {name!r}, which may come from another"
-                f" file or have been changed since; give {name} to use that model, or run `drlctl"
-                f" models add {quote(target)}`, perhaps with another --name"
-            )
+    needs_preparing = not is_current or has_new_options
+    if needs_preparing and folder and (source is None or read_addition(name) is None):
+        # A file such as resnet.onnx has the same name as its model.
+        if target == name and not has_new_options:
+            return name
+        raise InvalidConfig(
+            f"preparing {target} would replace your model {name!r}, which may come from another"
+            f" file or have been changed since; give {name} to use that model, or run `drlctl"
+            f" models add {quote(target)}`, perhaps with another --name"
+        )
+    if needs_preparing:
         _prepare(target, options, ask)
 
     manifest = load_manifest(ensure_model(name))
@@ -325,8 +325,10 @@ def _prepare(source: str, options: ModelOptions, ask: Ask | None) -> None:
         add_model(source, options, progress, ask=ask)
 
 
-def _find_source_again(name: str, option: str) -> str:
+def _find_source_again(options: ModelOptions) -> str:
     """The file or hub model from which a model can be prepared again. Raises InvalidConfig."""
+    name = options.name
+    option = "--samples" if options.samples else "--preprocess"
     if name in ZOO:
         raise InvalidConfig(f"{name} comes with its own data and variants; leave out {option}")
 

@@ -680,10 +680,8 @@ def _read_ultralytics(metadata: Mapping[str, str]) -> list[Source]:
         size=size, colours="rgb", scale=1 / 255, mean=(0.0,) * channels, std=(1.0,) * channels
     )
     if metadata["task"] == "classify":
-        if size[0] == size[1]:
-            fit = Settings(fit="crop", resize=size[0], rounding="even")
-        else:
-            fit = Settings(fit="stretch")
+        crop = Settings(fit="crop", resize=size[0], rounding="even")
+        fit = crop if size[0] == size[1] else Settings(fit="stretch")
         settings = replace(
             settings,
             interpolation="bilinear",

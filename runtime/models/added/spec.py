@@ -650,10 +650,7 @@ def _add_meaning(
     """The specification with its outputs and how they are read, and all settings by precedence."""
     types, trial_run = _try_network(spec, network, example)
     given = Source(OPTION, options.settings)
-    # The labels in a table do not say in which order the outputs are.
-    names_outputs = data.arrays is not None and data.arrays.features is None
-    own_classes = data.arrays.classes if data.arrays and names_outputs else ()
-    implied = Source(OWN_DATA, Settings(classes=own_classes or None))
+    implied = Source(OWN_DATA, Settings(classes=_get_output_names(data)))
     declared = merge(network.published)[0].classes
     if (
         _are_names(declared)
@@ -711,6 +708,13 @@ def _add_meaning(
 
     own_outputs = types[-1:] if spec.has_exits else types
     return replace(spec, own_outputs=own_outputs, reading=reading, warnings=warnings), sources
+
+
+def _get_output_names(data: _Data) -> tuple[str, ...] | None:
+    """The classes in a file of arrays. A table's labels do not tell the order of the outputs."""
+    if data.arrays is None or data.arrays.features is not None:
+        return None
+    return data.arrays.classes or None
 
 
 def _try_network(
