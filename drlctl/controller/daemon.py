@@ -387,6 +387,7 @@ class Daemon:
             self._answer_report(router, sender, message)
         elif isinstance(message, ChunkQuery):
             self._registry.postpone_expiry(sender.device_id)  # a first download may take minutes
+            self._supervisor.read_chunk_query(sender.bound_name, message, self._ticked_at_s)
             self._files.ask(sender.device_id, peer, message)
         elif isinstance(message, Ping):
             self._send(router, peer, Pong(sequence=message.sequence, nodes=()))

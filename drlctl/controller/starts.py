@@ -47,6 +47,11 @@ class StartingMachines:
         if report.release.present:
             self._loaded_at_s.setdefault(report.name, at_s)
 
+    def prolong(self, name: str, at_s: float) -> None:
+        """The machine is still downloading, so its time to load begins only now."""
+        if name in self._known_at_s:
+            self._known_at_s[name] = at_s
+
     def follow(self, names: Collection[str], at_s: float) -> None:
         """These machines report or have a problem. All others are forgotten."""
         self._known_at_s = {name: self._known_at_s.get(name, at_s) for name in names}

@@ -33,6 +33,7 @@ from msgspec.structs import replace
 
 from drlctl.controller.canary import CanaryState, Verdict
 from drlctl.controller.candidate import Candidate, LoadedRelease
+from drlctl.controller.downloads import Downloads
 from drlctl.controller.history import DecisionBasis, History
 from drlctl.controller.holdings import Holdings
 from drlctl.controller.limits import NOT_FOLLOWED, REASONS, TOLD_S
@@ -48,6 +49,7 @@ from drlctl.runtime.core.policy import DEFAULT_LIMITS, decode_limits
 from drlctl.runtime.host.logs import log_state
 from drlctl.runtime.messages import (
     IDLE_PERIOD_S,
+    ChunkQuery,
     DecisionOrigin,
     DeviceReport,
     Drift,
@@ -114,6 +116,7 @@ class Supervisor:
         self._last_verdict = ""
         self.holdings = Holdings()
         """The nodes of all tiers that report, and the releases that each of them holds."""
+        self._downloads = Downloads()
         self.devices: dict[str, ReportingDevice] = {}
         """The devices that send reports, by `Sender.device_id`."""
         self.history = History(loaded, self._find_slo_s())
@@ -160,6 +163,7 @@ class Supervisor:
             nodes=nodes,
             num_nodes=len(self.holdings.reports),
             num_more_behind=num_more_behind,
+            downloads=tuple(self._downloads.list_unfinished()[:MAX_NAMED]),
         )
         if candidate:
             return replace(
@@ -201,7 +205,8 @@ class Supervisor:
 
         candidate = self._candidate
         if candidate is not None and self._is_stuck(candidate, at_s):
-            text = f"{self._describe_progress(candidate)}; check them, or run `drlctl rollback`"
+            advice = "it needs requests to go on" if candidate.canary else "see the nodes' logs"
+            text = f"{self._describe_progress(candidate)}; {advice}"
             problems.append(Problem("release", "controller", text))
         elif self._has_failed:
             text = (
@@ -229,11 +234,12 @@ class Supervisor:
                 problems.append(blame("release", name, text))
 
         problems += self._find_unreached(nodes)
-        return [self._starting.mark(problem, at_s) for problem in problems]
+        return [self._downloads.explain(self._starting.mark(one, at_s)) for one in problems]
 
     def _is_stuck(self, candidate: Candidate, at_s: float) -> bool:
-        """Whether STUCK_S have passed since the offer, and since the canary last had a request."""
-        return at_s - max(self._offered_at_s, candidate.counted_at_s) > STUCK_S
+        """Whether STUCK_S have passed without a step: the offer, a download or a canary request."""
+        moved_at_s = max(candidate.counted_at_s, self._downloads.asked_at_s)
+        return at_s - max(self._offered_at_s, moved_at_s) > STUCK_S
 
     def _find_unreached(self, nodes: Sequence[NodeReport]) -> list[Problem]:
         """A problem for each server that no device reaches.
@@ -330,6 +336,11 @@ class Supervisor:
         self._update_holdings(sender, replace(report, name=sender.bound_name or report.name), at_s)
         self._advance(at_s)
 
+    def read_chunk_query(self, name: str, query: ChunkQuery, at_s: float) -> None:
+        """Take in how far the download of the node with this name is."""
+        self._downloads.read(name, query, at_s)
+        self._starting.prolong(name, at_s)
+
     def _update_holdings(
         self, sender: Sender, report: NodeReport, at_s: float, pause_s: float = 0.0
     ) -> None:
@@ -351,6 +362,7 @@ class Supervisor:
 
         read_until_s = at_s - min(lag_s, MAX_LAG_S)
         self.holdings.tick(read_until_s)
+        self._downloads.tick(read_until_s)
         if self._candidate is not None:
             self._candidate.find_silent([device.name for device in self.devices.values()], at_s)
 

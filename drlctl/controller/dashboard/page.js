@@ -74,13 +74,14 @@ function showState(kind, text, notices) {
   document.title = `${text} · drlctl`;
 }
 
-function drawState({ devices, problems, starting, rollout, headline }) {
+function drawState({ devices, problems, starting, rollout, downloads, headline }) {
   const label = ({ kind, text }) => ({ goal: text.split(" on ")[0], drift: "Drift" })[kind] ?? "Unhealthy";
   const level = (problem) => (/^Drift|at risk$/.test(label(problem)) ? "warn" : "bad");
   const notices = [
     ...problems.map((each) => (each.kind === "goal" ? notice(level(each), "", sentence(each.text)) : notice(level(each), sentence(each.kind), endSentence(each.text)))),
     starting && notice("", "Starting.", `Waiting for ${starting}.`),
     rollout.candidate && notice("", "Rollout.", sentence(rollout.news)),
+    ...downloads.map((text) => notice("", "Release.", endSentence(text))),
   ];
   fill("#headline", headline);
   const worst = problems.find((each) => level(each) === "bad") ?? problems[0];

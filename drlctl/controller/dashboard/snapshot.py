@@ -27,6 +27,7 @@ from drlctl.controller.summary import map_routes
 from drlctl.controller.supervisor import Supervisor, join_names
 from drlctl.monitoring.health import shorten_problems
 from drlctl.policy.model_policy import ModelPolicy
+from drlctl.runtime.host.advice import add_site
 from drlctl.runtime.messages import DeviceReport, RolloutView, Status
 from drlctl.runtime.messages.health import Problem
 from drlctl.runtime.messages.route_map import RouteMap
@@ -71,6 +72,8 @@ class Snapshot(msgspec.Struct, frozen=True, kw_only=True):
     trained_for: dict[str, list[str]]
     """Model -> the machines and links of its policy's training."""
     rollout: RolloutView
+    downloads: list[str]
+    """A sentence for each of the rollout's downloads."""
     problems: tuple[Problem, ...]
     starting: str
     """The names of the machines that are still starting or connecting; empty for none."""
@@ -113,6 +116,7 @@ def take_snapshot(supervisor: Supervisor) -> Snapshot:
     troubled = [problem.machine for problem in (*worst, *problems)]
     troubled += [name for name, _ in misses.most_common()]
     shown = _choose_worst(devices, troubled)
+    rollout = supervisor.view
     return Snapshot(
         headline=write_headline(history, devices, recent, policies),
         ranges={range_s: history.summarise(range_s) for range_s in RANGES_S},
@@ -120,8 +124,9 @@ def take_snapshot(supervisor: Supervisor) -> Snapshot:
             model: policy.bundle.manifest.provenance.hardware.describe()
             for model, policy in policies.items()
         },
-        rollout=supervisor.view,
-        problems=worst,
+        rollout=rollout,
+        downloads=[f"{one.name} is downloading: {one.describe()}" for one in rollout.downloads],
+        problems=tuple(replace(problem, text=add_site(problem.text)) for problem in worst),
         starting=join_names(list(starting)),
         goals=[goal.describe() for goal in supervisor.goals if goal.worst.state == "met"],
         devices=[_build_view(device, by_device[device.name], recent_s) for device in shown],
