@@ -31,7 +31,7 @@ _FILE_FORMATS = "asf,avi,dhav,dv,flv,h264,hevc,matroska,mjpeg,mov,mpeg,mpegts,og
 
 Playlists are left out, because they can name any other file.
 """
-_NETWORK_PROTOCOLS = "crypto,http,https,rtmp,rtmps,rtp,rtsp,rtsps,tcp,tls,udp"
+_NETWORK_PROTOCOLS = "crypto,http,https,rtmp,rtmps,rtp,rtsp,rtsps,srt,tcp,tls,udp"
 _TLS_SCHEMES = ("https", "rtmps", "rtsps", "tls")
 _ANALYSIS_US = "500000"
 """How much of a stream FFmpeg reads to find its codec, before the first frame."""
