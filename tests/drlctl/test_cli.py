@@ -342,7 +342,8 @@ def test_an_interrupt_ends_with_130_and_no_traceback(tmp_path: Path) -> None:
     """Ctrl-C ends a command with exit code 130 and without a traceback."""
     pipe = tmp_path / "pipe.toml"
     os.mkfifo(pipe)
-    command = [sys.executable, "-m", "drlctl", "profile", str(pipe)]
+    # The signal may come between the opening of the file and its `with` block.
+    command = [sys.executable, "-Wignore::ResourceWarning", "-m", "drlctl", "profile", str(pipe)]
     with subprocess.Popen(
         command, stdout=subprocess.PIPE, stderr=subprocess.PIPE, env=ENVIRONMENT
     ) as process:
