@@ -41,7 +41,7 @@ from drlctl.commands import (
 )
 from drlctl.console.exit_codes import report as report_error
 from drlctl.console.output import ProgressLine
-from drlctl.runtime.host.advice import add_site, set_advised_site
+from drlctl.runtime.host.advice import add_site, set_advised_machine, set_advised_site
 from drlctl.runtime.host.passwords import hide_passwords
 from drlctl.runtime.host.signals import Terminated, raise_on_signal
 
@@ -95,6 +95,7 @@ class Commands(TyperGroup):
             return _call(partial(super().invoke, ctx))
         finally:
             set_advised_site(None)
+            set_advised_machine(None)
 
     def format_commands(self, ctx: Any, formatter: Any) -> None:
         """Write the commands with their summaries, in groups."""

@@ -22,7 +22,7 @@ terminal, that is one line, which is updated in place. In a pipe or a log, it is
 line about every 10 s. With `--json`, stdout still has nothing but JSON.
 
 You can copy the commands that drlctl suggests. They have the quotes that your paths need, and the
-folder of the site if you gave one with `--site`. Replace words in capitals, such as `FOLDER`."""
+folder that you gave with `--site` or `--folder`. Replace words in capitals, such as `FOLDER`."""
 
 TYPERS_OWN = ("--help", "--install-completion", "--show-completion")
 

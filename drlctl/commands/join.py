@@ -29,6 +29,7 @@ from drlctl.commands.options import (
 )
 from drlctl.console.output import ProgressLine, note
 from drlctl.runtime.errors import InvalidConfig
+from drlctl.runtime.host.advice import set_advised_machine
 from drlctl.runtime.host.imports import import_for_good
 
 if TYPE_CHECKING:
@@ -144,6 +145,8 @@ def command(
     servers = read_backend(backend, backend_token, backend_ca)
     if folder is None:
         move_to_data_dir("machine")
+    elif not exit_with_parent:  # else the parent, such as `drlctl init`, has chosen the folder
+        set_advised_machine(folder.absolute())
     folder = (folder or get_machine_dir()).absolute()
     for host in filter(None, (controller, address)):
         check_host(host)

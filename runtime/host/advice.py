@@ -20,8 +20,10 @@ COMMAND = re.compile(
 _TAKES_SITE = re.compile(r"drlctl (?:fit|init|release|rollback|status|token [a-z]+)(?= |$)")
 _NEEDS_NO_SITE = re.compile(r" --(?:site|address|resume)\b")
 _LACKS_FOLDER = re.compile(r"drlctl (?:down|(?:evaluate|profile|train) .*?--site)(?= --|$)")
+_JOINS = re.compile(r"drlctl join(?= |$)(?!.* --folder )")
 
 _site: Path | None = None
+_machine: Path | None = None
 
 
 def quote(*words: object) -> str:
@@ -35,16 +37,26 @@ def set_advised_site(folder: Path | None) -> None:
     _site = folder
 
 
+def set_advised_machine(folder: Path | None) -> None:
+    """The same as `set_advised_site`, for the folder of a machine that has joined a site."""
+    global _machine  # noqa: PLW0603  # a process runs one node
+    _machine = folder
+
+
 def add_site(text: str) -> str:
-    """The text with the site's folder in each command that would otherwise use another site."""
-    return text if _site is None else COMMAND.sub(_add_folder, text)
+    """The text with the site's or machine's folder in each command that would use another one."""
+    return COMMAND.sub(_add_folder, text) if _site or _machine else text
 
 
 def _add_folder(found: re.Match[str]) -> str:
     command = found[0]
-    if (head := _TAKES_SITE.match(command)) and not _NEEDS_NO_SITE.search(command):
+    if _machine and (head := _JOINS.match(command)):
+        words = quote("--folder", _machine)
+    elif _machine and command == "drlctl down":
+        return f"{command} {quote(_machine)}"
+    elif _site and (head := _TAKES_SITE.match(command)) and not _NEEDS_NO_SITE.search(command):
         words = quote("--site", _site)
-    elif head := _LACKS_FOLDER.match(command):
+    elif _site and (head := _LACKS_FOLDER.match(command)):
         words = quote(_site)
     else:
         return command

@@ -145,6 +145,14 @@ def test_commands_for_a_site_get_its_folder(monkeypatch: pytest.MonkeyPatch) -> 
             assert after == before, place
 
 
+def test_commands_for_a_machine_get_its_folder(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(advice, "_machine", SITE)
+    for place, command in list_advice():
+        name, before, _ = parse(command)
+        _, after, _ = parse(add_site(f"`{command}`")[1:-1])
+        assert after == ({"folder": str(SITE)} if name in ("join", "down") else {}) | before, place
+
+
 def test_a_command_advises_on_the_site_that_it_was_given(tmp_path: Path) -> None:
     site = tmp_path / "my site"
     site.mkdir()
