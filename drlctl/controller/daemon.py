@@ -521,7 +521,8 @@ class Daemon:
         self._waker.wake()
 
     def _list_policies(self) -> dict[str, str]:
-        return {model: policy.digest for model, policy in self._supervisor.loaded.policies.items()}
+        policies = self._supervisor.loaded.policies
+        return {model: policy.shown_digest for model, policy in policies.items()}
 
 
 def _replace_wildcard(address: str) -> str:

@@ -76,7 +76,10 @@ class Metrics:
         )
         gauge = make_gauge("drlctl_ready", "1 while the controller runs and is not stopping")
         gauge.set_function(lambda: float(ready()))
-        info = "Always 1; the labels are a model and the digest of its policy in use"
+        info = (
+            "Always 1; the labels are a model and the digest of its policy in use, or `pretrained`"
+            " if that stands in for an outdated trained one"
+        )
         self._info = make_gauge("drlctl_policy_info", info, ("model", "digest"))
         cost = (
             "Cost of the requests that devices have reported; wrong predictions count with the"

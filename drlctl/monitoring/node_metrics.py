@@ -289,7 +289,8 @@ NODE_METRICS = (
     NodeMetric(
         "drlctl_device_policy_info",
         "gauge",
-        "Device only: always 1; the labels are a model and the digest of its policy",
+        "Device only: always 1; the labels are a model and the digest of its policy, or"
+        " `pretrained` if that stands in for an outdated trained one",
         {"model": (), "digest": ()},
         lambda report: (
             [(labels, 1) for labels in report.policy.digests.items()]

@@ -81,6 +81,7 @@ class RunningPolicy:
         named_policy: NamedPolicy | NamedPolicyProcess | None = None,
     ) -> None:
         self.digest = policy.digest
+        self.shown_digest = policy.shown_digest
         pinned = named_policy.pinned if isinstance(named_policy, NamedPolicy) else None
         self.decisions = (pinned,) if pinned else policy.bundle.manifest.cost_model.decisions
         self.fallback = DriftWatch(policy.bundle.manifest.cost_model, max_drift)

@@ -104,6 +104,14 @@ class ModelPolicy(NamedTuple):
             return digest
         return hashlib.sha256(f"{digest} {self.policy_spec}".encode()).hexdigest()
 
+    @property
+    def shown_digest(self) -> str:
+        """The digest in metrics and in a status.
+
+        A substitute keeps the digest of the trained policy for its release, but is not that policy.
+        """
+        return PRETRAINED if self.is_substitute else self.digest
+
     def change_costs(self, **fields: object) -> ModelPolicy:
         """The same policy with other values in these fields of its cost models.
 

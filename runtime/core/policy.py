@@ -144,6 +144,8 @@ class DevicePolicy(Protocol):
     """The policy of one model."""
 
     digest: str
+    shown_digest: str
+    """The digest in metrics. It differs if another policy stands in for the released one."""
     decisions: tuple[Decision, ...]
     """The policy's action set, including lossy decisions that are not allowed now.
 

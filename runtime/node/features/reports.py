@@ -505,7 +505,7 @@ class DeviceReports(Extension, RequestHook[DeviceRequest]):
         """How the device gets its decisions."""
         present = self._policies.present
         view = PolicyView(
-            digests={model: policy.digest for model, policy in present.items()},
+            digests={model: policy.shown_digest for model, policy in present.items()},
             failure=max((policy.failure for policy in present.values()), default=""),
         )
         if not self._controller:

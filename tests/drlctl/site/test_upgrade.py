@@ -348,6 +348,9 @@ def test_an_upgrade_keeps_the_site(machines: list[Machine], *, is_controller_fir
         )
         assert read_releases(first) == releases
         until(lambda: len(list_problems(first)) == 1, LIMIT_S)
+        for device in devices:
+            metrics = page(f"http://{device.http}/metrics")[1]
+            assert 'policy_info{digest="pretrained",model="trained"}' in metrics
         _follow_advice(first)
 
         assert json.loads(first.run("release", "--slo", "25s", "--json"))["result"] == "everywhere"

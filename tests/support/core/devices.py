@@ -48,6 +48,10 @@ class FixedPolicy:
         return self.character * 64
 
     @property
+    def shown_digest(self) -> str:
+        return self.digest
+
+    @property
     def decisions(self) -> tuple[Decision, ...]:
         return (self.decision, *self.unused_decisions) if self.decision else ()
 
