@@ -139,6 +139,7 @@ def test_the_folder_of_the_site_has_all_that_the_simulators_need(
 ) -> None:
     folder = ReleaseFolder(tmp_path)
     site_config = load_scenario("local", settings=['codecs=["int8", "jpeg20"]'])
+    folder.path.mkdir()
     model_dir = folder.get_model_dir(folder.add_model(digits_model))
     profile = fit_to_requests(
         complete_reference(measure_reference(model_dir, site_config), model_dir),
