@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import signal
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
@@ -95,9 +96,16 @@ def test_a_late_request_shows_its_wait_its_attempt_and_its_decider(
 
 def test_the_page_comes_back_after_a_restart_of_the_controller(tab: Any, site: Up) -> None:
     tab.wait_for_selector("#events .event")
+
     # The device answers for the absent controller, with an error that ends a browser's own retries.
-    with tab.expect_response(lambda response: response.status == 502):
-        site.children["controller"].kill()
+    # `drlctl up` is paused, or it might restart the controller before the page has asked.
+    site.process.send_signal(signal.SIGSTOP)
+    try:
+        with tab.expect_response(lambda each: each.url.endswith("/events") and each.status == 502):
+            site.children["controller"].kill()
+        tab.wait_for_selector("#state:text-is('No connection')")
+    finally:
+        site.process.send_signal(signal.SIGCONT)
     tab.wait_for_selector("#covered:has-text('Since the controller started')")
 
     tab.click("[name=rate_per_s][value='5']")
