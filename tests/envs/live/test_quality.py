@@ -47,7 +47,8 @@ def test_segmentation_maps_are_right_or_wrong_everywhere(tmp_path: Path) -> None
     without a lossy codec.
     """
     options = msgspec.structs.replace(
-        unlabelled_images(tmp_path / "images"), settings=Settings(prediction_type="map")
+        unlabelled_images(tmp_path / "images"),
+        settings=Settings(prediction_type="map", preprocess="imagenet"),
     )
     directory = build_spec(
         add_spec("tests.support.models.output_networks:Segmenter", options), tmp_path / "cache"
