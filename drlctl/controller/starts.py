@@ -63,15 +63,17 @@ class StartingMachines:
         """The problem, marked if every start has it."""
         name = problem.machine
         loaded_at_s = self._loaded_at_s.get(name)
-        if loaded_at_s is not None:
-            is_connecting = problem.kind == "link" and at_s < loaded_at_s + CONNECTING_S
-            return replace(problem, is_starting=is_connecting)
-
-        if at_s >= self._known_at_s.get(name, at_s) + LOADING_S:
+        if loaded_at_s is None:
+            until_s = self._known_at_s.get(name, at_s) + LOADING_S
+        else:
+            until_s = loaded_at_s + CONNECTING_S
+        if at_s >= until_s:
             return problem
-        if problem.kind == "down":  # its advice is for a machine that is gone
+
+        # Silent machines are looked for once a second, so this may outlast a first report.
+        if problem.kind == "down":
             return Problem("down", name, f"{name} has not reported yet", is_starting=True)
-        is_loading = problem.text.startswith(f"{name} {NOT_LOADED}")
+        is_loading = loaded_at_s is None and problem.text.startswith(f"{name} {NOT_LOADED}")
         return replace(problem, is_starting=is_loading or problem.kind == "link")
 
 

@@ -198,10 +198,11 @@ def test_the_stages_of_a_start_are_told_only_if_they_last(caplog: pytest.LogCapt
     supervisor.read_node(Sender(b"door"), loading, 20.0)
     assert tell(20.0, down[1]) == []
     hear(supervisor, 30.0, door=present)
+    assert tell(30.0, *down) == []  # the daemon's list may be older than the report
     assert tell(30.0, down[1], unreached) == tell(31.0, down[1], unreached) == []
 
     assert tell(41.0, down[1], unreached) == [("WARNING", unreached.text)]
     assert tell(61.0, down[1], unreached) == [("WARNING", down[1].text)]
     hear(supervisor, 62.0, door=present, gate=present)
     assert tell(62.0, unreached) == [("INFO", "gate is back online")]
-    assert tell(63.0, down[1], unreached) == [("WARNING", down[1].text)]
+    assert tell(73.0, down[1], unreached) == [("WARNING", down[1].text)]
