@@ -65,12 +65,12 @@ def compare_versions(served_dir: Path, new_dir: Path) -> Finding:
     return next((finding for finding in findings if finding.is_worse), findings[0])
 
 
-def check_trained(site: Path, new_dir: Path, override: str) -> None:
+def check_trained(site: Path, new_dir: Path, *advice: str) -> None:
     """Raise InvalidRelease if a job's result is clearly worse on the served labelled examples.
 
     The job has measured it on the devices' data, whose labels may be wrong. Training is meant to
-    change predictions, and may replace all classes, so neither counts against it. `override`
-    tells how to release it anyway.
+    change predictions, and may replace all classes, so neither counts against it. `advice` ends
+    the message.
     """
     releases = ReleaseFolder(site)
     number = releases.find_present()
@@ -83,9 +83,9 @@ def check_trained(site: Path, new_dir: Path, override: str) -> None:
             continue
         finding = compare_versions(releases.get_model_dir(model), new_dir)
         if finding.is_worse:
+            found = f"on the model's stored examples, the new version of {new.model} {finding.text}"
             raise InvalidRelease(
-                f"on the model's stored examples, the new version of {new.model} {finding.text};"
-                f" check the labels of the devices' data; {override}"
+                "; ".join([found, "check the labels of the devices' data", *advice])
             )
 
 

@@ -6,7 +6,7 @@ If the job trains another model than the served one, only its last weights are k
 better version is released:
 
     round ends --> weights of the server --> better, and no class harmed?
-               --> build --> release --> run folder
+               --> build --> not worse on the stored examples? --> release --> run folder
 """
 
 from __future__ import annotations
@@ -140,6 +140,7 @@ class VersionReleaser:
             self._stopping.wait(PAUSE_S)
 
     def _release_if_better(self, num_rounds: int) -> None:
+        from drlctl.operate.versions.verdict import check_trained  # imports scipy
         from drlctl.runtime.training.model import save_result  # imports torch
 
         config = self._job.config
@@ -154,7 +155,7 @@ class VersionReleaser:
                 return
             built = build_version(config.model, file, config.data.classes, cache=Path(name)).folder
             write_manifest(copy_reference_times(self._first, load_manifest(built)), built)
-            # The judge has compared it, on the job's data.
+            check_trained(self._site, built)
             _, order = publish(self._site, [built], [], "direct", force=True)
             self._await(order)
             shutil.rmtree(self._run.path / MODEL_NAME, ignore_errors=True)
