@@ -35,7 +35,7 @@ import onnx
 import drlctl
 from benchmarks.tables import Recorder
 
-SLO_S = 0.1
+SLO_S = 0.05
 START_S = 180.0
 """The longest wait for a site."""
 SETTLE_S = 3.0
