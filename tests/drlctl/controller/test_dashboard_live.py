@@ -79,6 +79,7 @@ def test_a_late_request_shows_its_wait_its_attempt_and_its_decider(
     tab: Any, site: Up, digits_model: Path
 ) -> None:
     image = load_sample(digits_model, "validation").images[0]
+    tab.wait_for_selector("#bandwidth .figure:has-text('bit/s')")  # an earlier outage has ended
     control(site, "uplink_bytes_per_s=0")
     tab.wait_for_selector("#headline:has-text('No server')")
     with Client() as client, ThreadPoolExecutor(24) as pool:
