@@ -237,7 +237,7 @@ def test_a_later_job_of_an_older_run_keeps_the_layout_of_its_checkpoint(
         rest[-1](resolve_job(ledger.remaining[-1])[0])
 
     monkeypatch.setattr(fitting, "launch_nodes", lambda *_, **__: nullcontext())
-    monkeypatch.setattr(fitting, "ensure_models", lambda _: [])
+    monkeypatch.setattr(fitting, "ensure_models", lambda *_: [])
     monkeypatch.setattr(fitting, "warm_up", lambda *_: None)
     monkeypatch.setattr(fitting, "run_remaining", begin_the_last)
     resume(folder.path, lambda text, share: None, lambda run: None)
