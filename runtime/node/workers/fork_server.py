@@ -70,10 +70,17 @@ class ForkServer:
     def fork(self, connection: socket.socket) -> int:
         """Start a worker on this socket, and return its process id. Raises OSError."""
         with self._lock:
-            self.start()
-            self._channel.send(None)
-            socket.send_fds(self._channel.socket, [b"+"], [connection.fileno()])
-            return int(self._channel.receive())
+            try:
+                return self._ask_for_fork(connection)
+            except ConnectionError:  # a killed server closes its socket before it counts as ended
+                self.close()
+                return self._ask_for_fork(connection)
+
+    def _ask_for_fork(self, connection: socket.socket) -> int:
+        self.start()
+        self._channel.send(None)
+        socket.send_fds(self._channel.socket, [b"+"], [connection.fileno()])
+        return int(self._channel.receive())
 
     def end(self, pid: int) -> int:
         """Kill a worker if it still runs, and return its exit code (negative for a signal)."""

@@ -29,6 +29,7 @@ from drlctl.runtime.models.spec.options import ModelOptions
 from drlctl.runtime.node.config import NodeConfig
 from drlctl.runtime.node.launch import RunningNodes, launch_nodes
 from drlctl.runtime.node.workers import supervisor
+from drlctl.runtime.node.workers.fork_server import ForkServer
 from drlctl.runtime.transport.session import Session
 from drlctl.runtime.transport.sockets import Context
 from tests.support.live.node_thread import serving
@@ -179,6 +180,20 @@ def test_innocent_requests_survive_in_a_batch_and_on_another_core(
         for process in list_processes(nodes)[1:]:  # the fork server too
             process.kill()
         assert collect(session, [number]) == {number: "ok"}
+
+
+def test_a_dying_fork_server_is_replaced() -> None:
+    """It has closed its socket, but its process has not ended yet."""
+    ours, theirs = socket.socketpair()
+    with ours, theirs, closing(ForkServer()) as server:
+        server.start()
+        with server._channel.socket as first:
+            psutil.Process(server._pid).suspend()
+            first.shutdown(socket.SHUT_RDWR)
+            worker = server.fork(theirs)
+        with server._channel.socket:
+            assert is_running(psutil.Process(worker))
+            assert server.end(worker) == -signal.SIGKILL
 
 
 def test_another_core_computes_beside_a_hung_job(model: Path, context: Context) -> None:
