@@ -1,4 +1,4 @@
-"""How closely two computations of an ONNX file must agree, which follows from the file's precision.
+"""The numerical precision of an ONNX file, and the tolerance for comparing its outputs.
 
 Accelerators round integers and short floats differently from the CPU. OpenVINO differs by 2.5 % for
 a quantised ResNet-18.

@@ -1,4 +1,4 @@
-"""How far two versions of a model agree on examples without labels.
+"""Agreement scores for two versions of a model, on examples without labels.
 
 The scores of runtime/inference/quality.py ask whether a variant gives the same prediction. A
 retrained network seldom does, so these only ask whether it gives a similar one.
