@@ -6,7 +6,7 @@ import contextlib
 import itertools
 import zipfile
 from collections import Counter
-from collections.abc import Iterable, Mapping
+from collections.abc import Generator, Iterable, Mapping
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, NoReturn
 
@@ -192,7 +192,6 @@ def _print_frames(
     client: Client, source: str, options: RequestOptions, count: int | None, *, is_live: bool | None
 ) -> NoReturn:
     """Print a line for each frame until the end or Ctrl-C, and then the totals to stderr."""
-    from drlctl.frontends.video import answer_frames
     from drlctl.runtime.host.logs import configure
     from drlctl.runtime.messages import ANSWERED
 
@@ -201,7 +200,7 @@ def _print_frames(
     num_late = num_damaged = 0
     with (
         contextlib.suppress(KeyboardInterrupt),
-        contextlib.closing(answer_frames(client, source, options, is_live=is_live)) as lines,
+        contextlib.closing(_make_lines(client, source, options, is_live=is_live)) as lines,
     ):
         for line in itertools.islice(lines, count):
             print_line(line)
@@ -219,6 +218,23 @@ def _print_frames(
         f" {totals['failed']} failed; {num_late} late{damaged}"
     )
     raise typer.Exit(1 if totals["failed"] else 0)
+
+
+def _make_lines(
+    client: Client, source: str, options: RequestOptions, *, is_live: bool | None
+) -> Generator[dict[str, object]]:
+    """The line of each image of a folder, or of each answered frame of a video."""
+    from drlctl.frontends.video.folder import answer_images
+    from drlctl.frontends.video.pipeline import answer_frames
+
+    if Path(source).is_dir():
+        for file, result in answer_images(client, Path(source), options):
+            yield {"file": str(file), **result.to_line()}
+        return
+
+    with contextlib.closing(answer_frames(client, source, options, is_live=is_live)) as answers:
+        for answered in answers:
+            yield answered.to_line()
 
 
 def _save(tensors: Mapping[str, np.ndarray], path: Path) -> None:

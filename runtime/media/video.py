@@ -23,6 +23,7 @@ from drlctl.runtime.host.logs import log_state
 from drlctl.runtime.host.passwords import hide_password
 from drlctl.runtime.media.images import MAX_PIXELS
 from drlctl.runtime.media.video_decoder import DEFAULT_FRAMES_PER_S, TrackDecoder
+from drlctl.runtime.media.video_image import VideoImage
 from drlctl.runtime.media.video_source import describe_failure, is_camera, is_stream, open_source
 
 if TYPE_CHECKING:
@@ -57,12 +58,16 @@ class VideoFrame(NamedTuple):
     """Number of the frame, from 0. Dropped frames are counted too."""
     at_s: float
     """Time since the start of the file, or since the first frame of a live source."""
-    pixels: np.ndarray
-    """uint8 [height, width, 3], red first."""
+    image: VideoImage
     is_live: bool = False
     """Whether it comes from a camera or a stream, and not from a recording."""
     is_damaged: bool = False
     """Whether data are missing of it, or of a frame since the last key frame."""
+
+    @property
+    def pixels(self) -> np.ndarray:
+        """uint8 [height, width, 3], red first. The first use converts them."""
+        return self.image.pixels
 
 
 def is_video(source: str) -> bool:
@@ -92,8 +97,8 @@ def read_frames(source: str) -> Generator[VideoFrame]:
             is_live, packets = _judge_source(source, container, track, decoder.read_packets())
             for packet in packets:
                 for frame, at_s, is_damaged in decoder.decode(packet):
-                    pixels = _convert_frame(frame, float(track.sample_aspect_ratio or 1))
-                    yield VideoFrame(number, at_s, pixels, is_live, is_damaged)
+                    image = VideoImage(frame, float(track.sample_aspect_ratio or 1))
+                    yield VideoFrame(number, at_s, image, is_live, is_damaged)
                     number += 1
             if number and not is_live:
                 decoder.check_complete()
@@ -224,28 +229,6 @@ def _read_and_reconnect(
 
         pause_s = min(max(2 * pause_s, FIRST_PAUSE_S), LONGEST_PAUSE_S)
         frames = read_frames(source)
-
-
-def _convert_frame(frame: av.VideoFrame, pixel_aspect: float) -> np.ndarray:
-    """The pixels, stretched, turned and mirrored as a player shows them.
-
-    The display matrix moves (x, y) to (a x + c y, b x + d y). Source: libavutil/display.h of
-    FFmpeg.
-    """
-    width = min(max(1, round(frame.width * pixel_aspect)), MAX_PIXELS // frame.height)
-    pixels = frame.to_ndarray(
-        format="rgb24", width=width, interpolation="BICUBIC", src_color_range=frame.color_range
-    )
-    matrix = frame.side_data.get("DISPLAYMATRIX")
-    if matrix is None:
-        return pixels
-
-    a, b, _, c, d = np.frombuffer(bytes(matrix), np.int32)[:5].tolist()
-    across, down = a, d
-    if abs(b) > abs(a):
-        pixels = pixels.swapaxes(0, 1)
-        across, down = c, b
-    return pixels[:: -1 if down < 0 else 1, :: -1 if across < 0 else 1]
 
 
 def _judge_source(

@@ -5,12 +5,14 @@ from __future__ import annotations
 import itertools
 import threading
 from contextlib import closing
+from types import SimpleNamespace
 
 import numpy as np
 import pytest
 
-from drlctl.frontends.frame_window import MAX_FRAMES, FrameWindow
-from drlctl.frontends.video import Answer, _LiveSender
+from drlctl.frontends.video.pipeline import _LiveSender
+from drlctl.frontends.video.results import AnsweredFrame, FrameResult
+from drlctl.frontends.video.window import MAX_FRAMES, FrameWindow
 from drlctl.runtime.errors import InvalidInput
 from drlctl.runtime.media.video import VideoFrame
 from drlctl.runtime.messages import Breakdown, Outcome
@@ -64,23 +66,27 @@ def test_frames_overlap_but_keep_their_order() -> None:
     """Frame 1 gets its response only after frame 2."""
     overtaken, closed = threading.Event(), threading.Event()
 
-    def answer(frame: VideoFrame) -> Answer:
+    def answer(frame: VideoFrame) -> AnsweredFrame:
         assert frame.number != 1 or overtaken.wait(LIMIT_S)
         if frame.number == 2:
             overtaken.set()
-        return Answer({"frame": frame.number}, make_outcome(0.1))
+        return AnsweredFrame(
+            frame, FrameResult(status="ok", response=SimpleNamespace(outcome=make_outcome(0.1)))
+        )
 
     frames = count_frames(closed)
-    with closing(_LiveSender(answer, threading.Event()).run(next(frames), frames)) as lines:
-        assert [line["frame"] for line in itertools.islice(lines, 20)] == list(range(20))
+    with closing(
+        _LiveSender(answer, threading.Event()).run(next(frames), frames, threading.Event())
+    ) as lines:
+        assert [line.frame.number for line in itertools.islice(lines, 20)] == list(range(20))
     assert closed.wait(LIMIT_S)
 
 
 def test_an_error_reaches_the_caller_and_closes_the_source() -> None:
-    def refuse(_: VideoFrame) -> Answer:
+    def refuse(_: VideoFrame) -> AnsweredFrame:
         raise InvalidInput("the model takes no images")
 
     frames = count_frames(closed := threading.Event())
     with pytest.raises(InvalidInput):
-        next(_LiveSender(refuse, threading.Event()).run(next(frames), frames))
+        next(_LiveSender(refuse, threading.Event()).run(next(frames), frames, threading.Event()))
     assert closed.wait(LIMIT_S)

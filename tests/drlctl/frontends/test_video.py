@@ -20,7 +20,7 @@ from PIL import Image
 from drlctl.client.client import Client
 from drlctl.experiments.studies.video.frames import encode_frames
 from drlctl.frontends.summary import report_findings
-from drlctl.frontends.video import answer_frames
+from drlctl.frontends.video.pipeline import answer_frames
 from drlctl.runtime.core.policy import RequestLimits
 from drlctl.runtime.errors import InvalidDataset
 from drlctl.runtime.host.passwords import hide_password
@@ -106,7 +106,8 @@ def test_the_filter_ages_by_the_time_of_the_file(device: str, tmp_path: Path) ->
     path = write_video(tmp_path / "night.mkv", [tomato()] * 5, Fraction(1, 250))
     with Client(device) as client:
         for _ in range(2):
-            lines = answer_frames(client, str(path), {"deadline_s": LIMIT_S})
+            answers = answer_frames(client, str(path), {"deadline_s": LIMIT_S})
+            lines = [answered.to_line() for answered in answers]
             assert [line["reused"] == "no" for line in lines] == [True, False, False, True, False]
 
 

@@ -1,0 +1,1 @@
+"""The pipeline of one video: reads its frames, sends them, and answers each."""
