@@ -26,6 +26,8 @@ from drlctl.runtime.media.images import (
     read_file,
     read_header,
 )
+from drlctl.runtime.media.video import VideoFrame
+from drlctl.runtime.media.video_packets import CodedFrame
 from drlctl.runtime.models.datasets.arrays import (
     has_dtype,
     is_array_file,
@@ -44,6 +46,7 @@ Data = (
     | bytearray
     | memoryview
     | Image.Image
+    | VideoFrame
     | ArrayLike
     | Mapping[str, ArrayLike]
 )
@@ -69,6 +72,8 @@ class RequestInput(msgspec.Struct, frozen=True):
     """The parts of the data that the model does not get."""
     is_text: bool = False
     """Whether the tensors are the tokens of a plain text."""
+    coded: CodedFrame | None = None
+    """The packets from which a server can rebuild the tensors, for a frame of a video."""
 
 
 def to_input(
@@ -89,6 +94,8 @@ def to_input(
         InvalidTensor: The data do not fit the model.
         InvalidInput: The index is out of range.
     """
+    if isinstance(data, VideoFrame):
+        return _from_video(data, manifest, ink=ink)
     if manifest.text is not None and (texts := _find_texts(data)):
         return _from_tokens(tokenize(manifest.text, texts, manifest.own_inputs))
 
@@ -282,6 +289,14 @@ def _from_image(image: Image.Image, manifest: Manifest, *, is_drawing: bool) -> 
     upright = convert_image(image, "L" if manifest.input.shape[1] == 1 else "RGB")
     pixels = np.ascontiguousarray(put_channels_first(manifest.frame.fit(upright)))[None]
     return RequestInput([pixels], upright.size, _describe_crop(manifest.frame, *upright.size))
+
+
+def _from_video(frame: VideoFrame, manifest: Manifest, *, ink: bool | None) -> RequestInput:
+    """The input for a frame of a video, with its packets if a server would get the same input."""
+    converted = to_input(frame.pixels, manifest, ink=ink)
+    if converted.image_size is None:  # a drawing
+        return converted
+    return msgspec.structs.replace(converted, coded=frame.coded)
 
 
 def _from_frame(

@@ -24,6 +24,7 @@ from drlctl.runtime.host.passwords import hide_password
 from drlctl.runtime.media.images import MAX_PIXELS
 from drlctl.runtime.media.video_decoder import DEFAULT_FRAMES_PER_S, TrackDecoder
 from drlctl.runtime.media.video_image import VideoImage
+from drlctl.runtime.media.video_packets import CodedFrame
 from drlctl.runtime.media.video_source import describe_failure, is_camera, is_stream, open_source
 
 if TYPE_CHECKING:
@@ -63,6 +64,8 @@ class VideoFrame(NamedTuple):
     """Whether it comes from a camera or a stream, and not from a recording."""
     is_damaged: bool = False
     """Whether data are missing of it, or of a frame since the last key frame."""
+    coded: CodedFrame | None = None
+    """The packets from which a server can decode it. `Client.infer` takes the whole frame."""
 
     @property
     def pixels(self) -> np.ndarray:
@@ -96,9 +99,8 @@ def read_frames(source: str) -> Generator[VideoFrame]:
             decoder = TrackDecoder(container, track, name)
             is_live, packets = _judge_source(source, container, track, decoder.read_packets())
             for packet in packets:
-                for frame, at_s, is_damaged in decoder.decode(packet):
-                    image = VideoImage(frame, float(track.sample_aspect_ratio or 1))
-                    yield VideoFrame(number, at_s, image, is_live, is_damaged)
+                for image, at_s, is_damaged, coded in decoder.decode(packet):
+                    yield VideoFrame(number, at_s, image, is_live, is_damaged, coded)
                     number += 1
             if number and not is_live:
                 decoder.check_complete()

@@ -7,6 +7,8 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 
 from drlctl.runtime.errors import InvalidDataset
 from drlctl.runtime.host.logs import log_state
+from drlctl.runtime.media.video_image import VideoImage, find_display
+from drlctl.runtime.media.video_packets import CodedFrame, PacketLog
 
 if TYPE_CHECKING:
     import av
@@ -26,11 +28,13 @@ _DECLARING_FORMATS = ("avi", "matroska,webm", "mov,mp4,m4a,3gp,3g2,mj2")
 class DecodedFrame(NamedTuple):
     """A frame as the decoder returns it."""
 
-    frame: av.VideoFrame
+    image: VideoImage
     at_s: float
     """The time since the first frame. It only rises."""
     is_damaged: bool
     """Whether data are missing of it, or of a frame since the last key frame."""
+    coded: CodedFrame | None
+    """None for a damaged frame too, which another decoder may patch differently."""
 
 
 class Timeline:
@@ -81,6 +85,7 @@ class TrackDecoder:
         self._has_loss = False
         """Whether a packet is damaged whose frame has yet to come."""
         self._is_damaged = False
+        self._log = PacketLog(track.codec_context)
         # PyAV invents presentation times, which are in the wrong order for B-frames in AVI.
         container.flags &= ~av.container.Flags.gen_pts.value
 
@@ -99,6 +104,7 @@ class TrackDecoder:
         import av
 
         self._has_loss |= packet.is_corrupt
+        self._log.add(packet)
         try:
             frames = self._track.decode(packet)
         except av.FFmpegError:  # the image recovers at the next key frame
@@ -114,7 +120,11 @@ class TrackDecoder:
                 self._is_damaged = False
             self._has_loss = False
 
-            yield DecodedFrame(frame, self._timeline.date(_find_stamp_s(frame)), self._is_damaged)
+            at_s = self._timeline.date(_find_stamp_s(frame))
+            display = find_display(frame, float(self._track.sample_aspect_ratio or 1))
+            coded = self._log.describe(frame, display)
+            image = VideoImage(frame, display)
+            yield DecodedFrame(image, at_s, self._is_damaged, None if self._is_damaged else coded)
             self.num_frames += 1
 
     def _note_damage(self) -> None:

@@ -1,16 +1,30 @@
-"""A decoded frame, which is scaled, converted and turned upright only on demand."""
+"""A decoded frame, which is scaled, converted and turned upright only on demand.
+
+A server that gets a camera's packets repeats this conversion, and must arrive at the same pixels.
+"""
 
 from __future__ import annotations
 
+import platform
 import threading
 from typing import TYPE_CHECKING
 
 import numpy as np
 
 from drlctl.runtime.media.images import MAX_PIXELS
+from drlctl.runtime.messages.video import Display
 
 if TYPE_CHECKING:
     import av
+
+IS_PORTABLE = platform.machine().lower() not in ("x86_64", "amd64")
+"""Whether this host converts colours with FFmpeg's portable routines, which are a little slower.
+
+The default ones differ between architectures by a few levels. Most servers are x86-64, so a device
+of another architecture needs routines that they can repeat.
+"""
+_BICUBIC, _POINT, _PORTABLE = 0x4, 0x10, 0x40000 | 0x80000
+"""SWS_BICUBIC, SWS_POINT, and SWS_ACCURATE_RND with SWS_BITEXACT. Source: swscale.h of FFmpeg."""
 
 
 class VideoImage:
@@ -18,15 +32,15 @@ class VideoImage:
 
     Args:
         decoded: The frame as the decoder has returned it.
-        pixel_aspect: The width of its pixels, divided by their height.
+        display: The way to show it; by default with square pixels, and as the frame says.
     """
 
-    def __init__(self, decoded: av.VideoFrame, pixel_aspect: float = 1.0) -> None:
+    def __init__(self, decoded: av.VideoFrame, display: Display | None = None) -> None:
         self.decoded = decoded
+        self.display = display or find_display(decoded, 1.0)
         self._stretched_width = min(
-            max(1, round(decoded.width * pixel_aspect)), MAX_PIXELS // decoded.height
+            max(1, round(decoded.width * self.display.pixel_aspect)), MAX_PIXELS // decoded.height
         )
-        self._is_turned, self._across, self._down = _read_orientation(decoded)
         self._converting = threading.Lock()
         self._pixels: np.ndarray | None = None
 
@@ -34,39 +48,55 @@ class VideoImage:
     def size(self) -> tuple[int, int]:
         """The width and height of `pixels`."""
         width, height = self._stretched_width, self.decoded.height
-        return (height, width) if self._is_turned else (width, height)
+        return (height, width) if self.display.is_turned else (width, height)
 
     @property
     def pixels(self) -> np.ndarray:
         """uint8 [height, width, 3], red first. The first use converts them."""
         with self._converting:
             if self._pixels is None:
-                pixels = self.decoded.to_ndarray(
-                    format="rgb24",
-                    width=self._stretched_width,
-                    interpolation="BICUBIC",
-                    src_color_range=self.decoded.color_range,
-                )
-                self._pixels = self._turn_upright(pixels)
+                self._pixels = self._turn_upright(self._convert())
             return self._pixels
 
+    def _convert(self) -> np.ndarray:
+        flags = _BICUBIC
+        if self.display.is_portable:  # the default routines repeat the colour samples too
+            is_stretched = self._stretched_width != self.decoded.width
+            flags = _PORTABLE | (_BICUBIC if is_stretched else _POINT)
+
+        self.decoded.colorspace = self.display.colorspace
+        return self.decoded.to_ndarray(
+            format="rgb24",
+            width=self._stretched_width,
+            interpolation=flags,
+            src_color_range=self.display.color_range,
+            threads=1,
+        )
+
     def _turn_upright(self, pixels: np.ndarray) -> np.ndarray:
-        if self._is_turned:
+        if self.display.is_turned:
             pixels = pixels.swapaxes(0, 1)
-        return pixels[:: self._down, :: self._across]
+        return pixels[:: self.display.down, :: self.display.across]
 
 
-def _read_orientation(frame: av.VideoFrame) -> tuple[bool, int, int]:
-    """Whether rows and columns change places, and then the directions across and down, 1 or -1.
+def find_display(frame: av.VideoFrame, pixel_aspect: float) -> Display:
+    """The stretching, turning and mirroring with which a player shows the frame.
 
     The display matrix moves (x, y) to (a x + c y, b x + d y). Source: libavutil/display.h of
     FFmpeg.
     """
-    matrix = frame.side_data.get("DISPLAYMATRIX")
-    if matrix is None:
-        return False, 1, 1
+    a, b, c, d = 1, 0, 0, 1
+    if (matrix := frame.side_data.get("DISPLAYMATRIX")) is not None:
+        a, b, _, c, d = np.frombuffer(bytes(matrix), np.int32)[:5].tolist()
 
-    a, b, _, c, d = np.frombuffer(bytes(matrix), np.int32)[:5].tolist()
     is_turned = abs(b) > abs(a)
     across, down = (c, b) if is_turned else (a, d)
-    return is_turned, -1 if across < 0 else 1, -1 if down < 0 else 1
+    return Display(
+        pixel_aspect=pixel_aspect,
+        is_turned=is_turned,
+        across=-1 if across < 0 else 1,
+        down=-1 if down < 0 else 1,
+        color_range=int(frame.color_range),
+        colorspace=int(frame.colorspace),
+        is_portable=IS_PORTABLE,
+    )
