@@ -179,6 +179,13 @@ def _decode_video(folder: Path) -> None:
     _expect([bool(frame.pixels.min() > 240) for frame in frames], [True])
 
 
+def _make_mqtt_client(_: Path) -> None:
+    from paho.mqtt.client import Client
+    from paho.mqtt.enums import CallbackAPIVersion
+
+    _expect(Client(CallbackAPIVersion.VERSION2).is_connected(), expected=False)
+
+
 def _start_tracer(_: Path) -> None:
     from drlctl.monitoring.traces import Traces
 
@@ -231,6 +238,7 @@ TRIALS = (
     Trial("hub", "load a network of transformers", _load_transformers),
     Trial("timm", "run a network of timm", _run_timm),
     Trial("video", "decode a video", _decode_video),
+    Trial("mqtt", "make an MQTT client", _make_mqtt_client),
     Trial("otel", "start a tracer", _start_tracer),
     Trial("tensorboard", "write a curve", _write_curve),
     Trial("mdns", "encode an announcement", _encode_announcement),

@@ -21,6 +21,7 @@ EXTRAS = {
     "ray": ("ray",),
     "pettingzoo": ("pettingzoo",),
     "video": ("av",),
+    "mqtt": ("paho.mqtt",),
 }
 """Extra -> the packages it installs, by import name."""
 FEATURES = {
@@ -29,6 +30,7 @@ FEATURES = {
     "report": "plotting",
     "otel": "OpenTelemetry",
     "mdns": "mDNS",
+    "mqtt": "MQTT",
     "tensorboard": "TensorBoard",
     "ray": "Ray",
     "pettingzoo": "PettingZoo",
