@@ -5,6 +5,7 @@ from __future__ import annotations
 from typing import Any
 
 import gymnasium
+import msgspec
 import numpy as np
 import numpy.typing as npt
 from gymnasium import spaces
@@ -12,7 +13,7 @@ from msgspec.structs import replace
 
 from drlctl.envs.cost.model import CostModel
 from drlctl.envs.cost.owner_rules import OwnerRules
-from drlctl.envs.features.encoder import SCHEMA, Encoder, Features
+from drlctl.envs.features.encoder import Encoder, Features, list_feature_names
 from drlctl.envs.features.view import ViewChoice, make_view
 from drlctl.envs.objective import OwnPrice
 from drlctl.envs.observation_batch import RawState
@@ -36,13 +37,13 @@ def make_action_space(cost_model: CostModel, view: ViewChoice) -> spaces.Space[A
     """Make the action space of one request: its decision, and the tau of a training job if any.
 
     Stable-Baselines3 saves the space with an agent. Its attribute `meaning` lets drlctl load that
-    file (agents/wrappers/agent.py). `feature_schema` and `wrappers` say what the agent has seen.
+    file (agents/wrappers/agent.py). `feature_names` and `wrappers` say what the agent has seen.
     """
     space: spaces.Space[Any] = spaces.Discrete(cost_model.num_decisions)
     if cost_model.job is not None:
         space = spaces.MultiDiscrete([cost_model.num_decisions, len(cost_model.job.taus)])
     vars(space)["meaning"] = (cost_model.decisions, cost_model.job, view)
-    vars(space)["feature_schema"] = SCHEMA
+    vars(space)["feature_names"] = msgspec.to_builtins(list_feature_names(cost_model))
     vars(space)["wrappers"] = WrapperRecord()
     return space
 

@@ -12,34 +12,32 @@ from __future__ import annotations
 from functools import cache
 from pathlib import Path
 
-import numpy as np
-from safetensors.numpy import load_file
+import msgspec
+from msgspec.structs import replace
+from safetensors import safe_open
+from safetensors.numpy import load_file, save_file
 
 from drlctl.agents.learned.bundle import Bundle, BundleManifest, Provenance
 from drlctl.agents.learned.network import Float32, NetworkShape, Weights
 from drlctl.agents.learned.policy import BundlePolicy
 from drlctl.envs.cost.action_set import hash_decisions
 from drlctl.envs.cost.model import CostModel
-from drlctl.envs.features.encoder import (
-    CANDIDATE_FIELDS,
-    STATE_FIELDS,
-    get_schema,
-    list_state_fields,
-)
+from drlctl.envs.features.encoder import list_feature_names
+from drlctl.envs.features.names import FeatureNames
 
 WEIGHTS = Path(__file__).parents[1] / "pretrained.safetensors"
 
 
 def build_pretrained_bundle(action_set: CostModel, provenance: Provenance) -> Bundle:
     """The pretrained policy as a bundle that chooses from this action set. It decides no tau."""
-    shape, arrays = load_pretrained_network(action_set)
+    (shape, arrays), features = _read_shipped_weights()
     manifest = BundleManifest(
         algorithm="ppo",
         network=shape,
-        feature_schema=get_schema(action_set),
+        feature_schema=features.schema,
         action_set_digest=hash_decisions(action_set.decisions),
         cost_model=action_set,
-        provenance=provenance,
+        provenance=replace(provenance, features=features),
     )
     return Bundle(manifest=manifest, arrays=dict(arrays))
 
@@ -51,34 +49,38 @@ def make_pretrained_policy(action_set: CostModel) -> BundlePolicy:
 
 
 def load_pretrained_network(cost_model: CostModel) -> Weights:
-    """Shape and weights of the scorer for this cost model.
+    """Shape and weights of the scorer for all features of this cost model.
 
-    Features that the pretrained policy does not know have the weight 0.
+    Features that the pretrained policy does not know have no effect.
     """
-    arrays = dict(_load_weights())
-    # A scenario can add state features after the usual ones, as a training job does.
-    arrays["state_weight"] = _widen(arrays["state_weight"], len(list_state_fields(cost_model)))
-    hidden_size, candidate_size = arrays["candidate_weight"].shape
+    weights, trained = _read_shipped_weights()
+    return weights.widen(trained.locate(list_feature_names(cost_model)))
+
+
+def load_weights(path: Path, features: FeatureNames) -> Weights:
+    """The network in a file of `save_weights`, for these features."""
+    weights, trained = _read_weights(path)
+    return weights.widen(trained.locate(features))
+
+
+def save_weights(arrays: dict[str, Float32], features: FeatureNames, path: Path) -> None:
+    """Write a network with the names of its features. Raises OSError."""
+    save_file(arrays, path, metadata={"features": msgspec.json.encode(features).decode()})
+
+
+def _read_weights(path: Path) -> tuple[Weights, FeatureNames]:
+    with safe_open(path, "numpy") as file:
+        features = msgspec.json.decode(file.metadata()["features"], type=FeatureNames)
+
+    arrays = load_file(path)
     shape = NetworkShape(
-        state_size=arrays["state_weight"].shape[1],
-        candidate_size=candidate_size,
-        hidden_size=hidden_size,
+        state_size=len(features.state),
+        candidate_size=len(features.candidates),
+        hidden_size=len(arrays["hidden_bias"]),
     )
-    return Weights(shape, arrays)
-
-
-def _widen(weight: Float32, num_features: int) -> Float32:
-    """A copy with columns of zeros for further features."""
-    return np.pad(weight, ((0, 0), (0, num_features - weight.shape[1])))
+    return Weights(shape, arrays), features
 
 
 @cache
-def _load_weights() -> dict[str, Float32]:
-    arrays: dict[str, Float32] = load_file(WEIGHTS)
-    found = arrays["state_weight"].shape[1], arrays["candidate_weight"].shape[1]
-    if found != (len(STATE_FIELDS), len(CANDIDATE_FIELDS)):
-        raise RuntimeError(
-            f"{WEIGHTS} is for other features; train it again with python -m"
-            " drlctl.experiments.pretraining"
-        )
-    return arrays
+def _read_shipped_weights() -> tuple[Weights, FeatureNames]:
+    return _read_weights(WEIGHTS)

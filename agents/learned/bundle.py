@@ -1,7 +1,8 @@
 """Policy bundles: trained policies as folders with `manifest.json` and `weights.safetensors`.
 
 A bundle is data, and loading it runs no code. The manifest contains the network's shape, the cost
-model of the candidate decisions (the action set), digests, and the policy's provenance.
+model of the candidate decisions (the action set), digests, and the policy's provenance with the
+names of its features. So features and actions that drlctl gains later change none of its decisions.
 `load_bundle` checks file sizes, digests, and the names, shapes, dtypes and finiteness of the
 tensors, and raises InvalidBundle if any is wrong.
 
@@ -25,12 +26,12 @@ from safetensors.numpy import load as parse_tensors
 from safetensors.numpy import save as pack_tensors
 
 from drlctl.agents.learned.hardware import Hardware
-from drlctl.agents.learned.network import Float32, NetworkShape, ScoringNetwork
+from drlctl.agents.learned.network import Float32, NetworkShape, ScoringNetwork, Weights
 from drlctl.envs.cost.action_set import hash_decisions
 from drlctl.envs.cost.model import CostModel
 from drlctl.envs.cost.training_job import JobTraits
-from drlctl.envs.features.encoder import CANDIDATE_FIELDS, SCHEMA, get_schema, list_state_fields
-from drlctl.envs.features.job import TAU_FIELDS
+from drlctl.envs.features.encoder import list_feature_names
+from drlctl.envs.features.names import NAMED_SCHEMA, NUMBERED, FeatureNames
 from drlctl.envs.job_config import JobConfig
 from drlctl.envs.scenario import Scenario
 from drlctl.runtime.artifacts.manifest import Manifest
@@ -75,6 +76,8 @@ class Provenance(msgspec.Struct, frozen=True, kw_only=True):
 
     The seed is left out. The digest is empty if it is unknown.
     """
+    features: FeatureNames | None = None
+    """The inputs of the networks; None in a bundle of 0.4.0 or earlier."""
 
 
 class BundleManifest(msgspec.Struct, frozen=True, kw_only=True):
@@ -89,7 +92,7 @@ class BundleManifest(msgspec.Struct, frozen=True, kw_only=True):
     It is None if the policy decides no training job's tau.
     """
     feature_schema: str
-    """The features that the network was trained on, from `get_schema`."""
+    """`features.schema`, for versions of drlctl that do not read the names of features."""
     action_set_digest: str = msgspec.field(name="catalogue_digest")
     cost_model: CostModel
     """The cost model of the action set. Its decision k is action k."""
@@ -105,6 +108,11 @@ class BundleManifest(msgspec.Struct, frozen=True, kw_only=True):
 
     Only fields that are in the file count, so that later versions can add some.
     """
+
+    @property
+    def features(self) -> FeatureNames:
+        """The features that the networks were trained on."""
+        return self.provenance.features or NUMBERED[self.feature_schema]
 
 
 class OutdatedBundle(msgspec.Struct, frozen=True, kw_only=True):
@@ -152,36 +160,46 @@ class Bundle(msgspec.Struct, frozen=True, kw_only=True):
 
         Requests are decided as before.
         """
-        assert other.manifest.tau_network is not None, "the other bundle must decide tau"
         cost_model = replace(self.manifest.cost_model, job=other.manifest.cost_model.job)
-        shape = replace(self.manifest.network, state_size=other.manifest.tau_network.state_size)
-        arrays = self.arrays | {
-            name: array for name, array in other.arrays.items() if name.startswith(TAU_PREFIX)
-        }
+        features = list_feature_names(cost_model)
+        requests = self._widen_network(features)
+        taus = other._widen_tau_network(features)
 
-        # A training job adds fields to the state, which the network for requests weights with 0.
-        num_job_fields = shape.state_size - self.manifest.network.state_size
-        arrays["state_weight"] = np.pad(arrays["state_weight"], [(0, 0), (0, num_job_fields)])
         manifest = replace(
             self.manifest,
             cost_model=cost_model,
-            feature_schema=get_schema(cost_model),
-            network=shape,
-            tau_network=other.manifest.tau_network,
+            feature_schema=features.schema,
+            provenance=replace(self.manifest.provenance, features=features),
+            network=requests.shape,
+            tau_network=taus.shape,
         )
-        return Bundle(manifest=manifest, arrays=arrays)
+        tau_arrays = {TAU_PREFIX + name: array for name, array in taus.arrays.items()}
+        return Bundle(manifest=manifest, arrays={**requests.arrays, **tau_arrays})
 
     def build_network(self) -> ScoringNetwork:
-        """A new network with these weights."""
-        return ScoringNetwork(self.manifest.network, self.arrays)
+        """A new network with these weights, for all features of the cost model."""
+        return ScoringNetwork(*self.widen_network())
 
     def build_tau_network(self) -> ScoringNetwork | None:
         """A new network that scores values of tau; None if the policy decides no tau."""
-        shape = self.manifest.tau_network
-        if shape is None:
+        if self.manifest.tau_network is None:
             return None
+        features = list_feature_names(self.manifest.cost_model)
+        return ScoringNetwork(*self._widen_tau_network(features))
+
+    def widen_network(self) -> Weights:
+        """The weights for requests. Features that they were not trained on have no effect."""
+        return self._widen_network(list_feature_names(self.manifest.cost_model))
+
+    def _widen_network(self, features: FeatureNames) -> Weights:
+        columns = self.manifest.features.locate(features)
+        return Weights(self.manifest.network, self.arrays).widen(columns)
+
+    def _widen_tau_network(self, features: FeatureNames) -> Weights:
+        shape = self.manifest.tau_network
+        assert shape is not None, "the bundle must decide tau"
         arrays = {name: self.arrays[TAU_PREFIX + name] for name in shape.list_tensor_shapes()}
-        return ScoringNetwork(shape, arrays)
+        return Weights(shape, arrays).widen(self.manifest.features.locate(features, of_taus=True))
 
     def check_model(self, scenario: Scenario) -> None:
         """Raise InvalidBundle unless the bundle was trained for the scenario's model."""
@@ -347,9 +365,10 @@ def find_outdated(files: BundleFiles) -> OutdatedBundle | None:
     except (msgspec.MsgspecError, ValueError, RecursionError):  # `open_bundle` explains the error
         return None
 
-    features = _read_feature_number(found.feature_schema)
+    has_known_features = found.provenance.features or found.feature_schema in NUMBERED
+    is_older = 0 < _read_feature_number(found.feature_schema) < NAMED_SCHEMA
     has_older_format = FIRST_LASTING_SCHEMA <= found.schema < BUNDLE_SCHEMA
-    has_older_features = found.schema == BUNDLE_SCHEMA and 0 < features < int(SCHEMA)
+    has_older_features = found.schema == BUNDLE_SCHEMA and is_older and not has_known_features
     return found if has_older_format or has_older_features else None
 
 
@@ -424,7 +443,7 @@ def _check_manifest(manifest: BundleManifest, written: dict[str, Any], path: Pat
             f" {manifest.digest[:12]}; copy the bundle again"
         )
 
-    _check_feature_schema(manifest, where)
+    _check_features(manifest, where)
     _check_network_sizes(manifest, where)
     if hash_decisions(manifest.cost_model.decisions) != manifest.action_set_digest:
         raise InvalidBundle(
@@ -433,29 +452,36 @@ def _check_manifest(manifest: BundleManifest, written: dict[str, Any], path: Pat
         )
 
 
-def _check_feature_schema(manifest: BundleManifest, where: Path) -> None:
-    """Raise InvalidBundle unless the bundle was trained on the features of this drlctl."""
-    schema = get_schema(manifest.cost_model)
+def _check_features(manifest: BundleManifest, where: Path) -> None:
+    """Raise InvalidBundle unless this drlctl computes all features of the bundle."""
     number = _read_feature_number(manifest.feature_schema)
-    if number > int(SCHEMA):
-        raise InvalidBundle(describe_newer_file(where, f"features {number} against {SCHEMA}"))
-    if manifest.feature_schema != schema:
+    if number > NAMED_SCHEMA:
+        raise InvalidBundle(describe_newer_file(where, f"features {number} against {NAMED_SCHEMA}"))
+    names = manifest.provenance.features or NUMBERED.get(manifest.feature_schema)
+    if names is None or not number:
         raise InvalidBundle(
-            f"{where} was trained on features {manifest.feature_schema[:40]}, expected {schema};"
-            " train it with this drlctl"
+            f"{where} was trained on features {manifest.feature_schema[:40]}, which this version"
+            " cannot compute; train it with this drlctl"
         )
+
+    if missing := names.list_missing(list_feature_names(manifest.cost_model)):
+        raise InvalidBundle(describe_newer_file(where, f"it has the feature {missing[0]}"))
 
 
 def _check_network_sizes(manifest: BundleManifest, where: Path) -> None:
-    """Raise InvalidBundle unless both networks have as many inputs as there are features."""
-    num_state = len(list_state_fields(manifest.cost_model))
-    if _get_sizes(manifest.network) != (num_state, len(CANDIDATE_FIELDS)):
+    """Raise InvalidBundle unless both networks have one input for each of their features."""
+    features = manifest.features
+    if any(len(set(names)) < len(names) for names in msgspec.structs.astuple(features)):
+        raise InvalidBundle(f"{where} names one of its features twice; train the bundle again")
+
+    num_state = len(features.state)
+    if _get_sizes(manifest.network) != (num_state, len(features.candidates)):
         raise InvalidBundle(
             f"{where}: the network's sizes {_get_sizes(manifest.network)} do not match its"
             " features; train the bundle again"
         )
 
-    expected = (num_state, len(TAU_FIELDS)) if manifest.cost_model.job is not None else None
+    expected = (num_state, len(features.taus)) if manifest.cost_model.job is not None else None
     if _get_sizes(manifest.tau_network) != expected:
         raise InvalidBundle(
             f"{where}: the tau network's sizes are {_get_sizes(manifest.tau_network)}, its features"

@@ -16,11 +16,13 @@ from __future__ import annotations
 
 from collections.abc import Callable, Mapping
 from functools import partial
-from typing import Literal, NamedTuple
+from typing import Any, Literal, NamedTuple
 
 import msgspec
 import numpy as np
 from numpy.typing import NDArray
+
+from drlctl.envs.features.names import Columns
 
 Float32 = NDArray[np.float32]
 
@@ -32,6 +34,8 @@ It is finite, so that softmax and entropy stay defined.
 ZOOM = 20.0
 MAX_LOG_PRICE = 15.0
 """With it, every allowed candidate scores above MASKED_LOGIT."""
+NO_LOG_PRICE = -2 * MAX_LOG_PRICE
+"""A feature with this price changes no score of float32."""
 
 Activation = Literal["tanh", "relu"]
 
@@ -65,6 +69,25 @@ class Weights(NamedTuple):
     arrays: Mapping[str, Float32]
     """At least the tensors of `shape.list_tensor_shapes()`."""
 
+    def widen(self, columns: Columns) -> Weights:
+        """The same function of more features. It reads only `columns`, and ignores the others."""
+        shape = msgspec.structs.replace(
+            self.shape, state_size=columns.state_size, candidate_size=columns.candidate_size
+        )
+        sizes = shape.list_tensor_shapes()
+        arrays = {name: np.zeros(size, np.float32) for name, size in sizes.items()}
+        arrays["output_bias"].fill(NO_LOG_PRICE)
+
+        places: dict[str, Any] = {
+            "state_weight": np.s_[:, columns.state],
+            "candidate_weight": np.s_[:, columns.candidates],
+            "output_weight": np.s_[columns.candidates, :],
+            "output_bias": np.s_[columns.candidates,],
+        }
+        for name, array in arrays.items():
+            array[places.get(name, ...)] = self.arrays[name]
+        return Weights(shape, arrays)
+
 
 def price_first_feature(shape: NetworkShape) -> Weights:
     """Make weights that prefer the candidate whose first feature is least.
@@ -72,7 +95,7 @@ def price_first_feature(shape: NetworkShape) -> Weights:
     That is the cheapest decision, or the tau of the first round.
     """
     arrays = {name: np.zeros(size, np.float32) for name, size in shape.list_tensor_shapes().items()}
-    arrays["output_bias"][1:] = -2 * MAX_LOG_PRICE
+    arrays["output_bias"][1:] = NO_LOG_PRICE
     return Weights(shape, arrays)
 
 

@@ -20,6 +20,7 @@ from drlctl.agents.heuristics.queue_price import QueuePrice
 from drlctl.agents.learned.bundle import VARIED, Bundle, BundleManifest, load_bundle, save_bundle
 from drlctl.agents.learned.network import Float32, ScoringNetwork, Weights
 from drlctl.agents.training.algorithms import get_scorer
+from drlctl.agents.training.checkpoints import save_agent
 from drlctl.agents.training.folder import CHECKPOINT_NAME, CurvePoint, TrainingFolder
 from drlctl.agents.tuning.held_out import ActionSelector, HeldOut
 from drlctl.envs.features.encoder import Features
@@ -69,6 +70,7 @@ class EvalCallback(BaseCallback):
         """`manifest.scores` holds the scores of the reference policies."""
         super().__init__()
         self._manifest = manifest
+        self.features = manifest.features
         self._folder = folder
         self._progress = progress
         self._num_evaluations = num_evaluations
@@ -144,7 +146,8 @@ class EvalCallback(BaseCallback):
         self.seconds += time.perf_counter() - self._started_at_s
         self._due = [due for due in self._due if due > self.num_timesteps]
         point = self._evaluate()
-        self._folder.save_checkpoint(self.model, self.phase.checkpoint)
+        with self._folder.replace_checkpoint(self.phase.checkpoint) as path:
+            save_agent(self.model, self.features, path)
         self._show(point)
         self._started_at_s = time.perf_counter()
 

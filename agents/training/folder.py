@@ -14,8 +14,10 @@ A checkpoint is a pickle, so loading it can run code. Only `train(..., resume=Tr
 from __future__ import annotations
 
 import os
+from collections.abc import Iterator
+from contextlib import contextmanager
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import Any
 
 import msgspec
 
@@ -24,11 +26,6 @@ from drlctl.envs.lossy import translate_renamed_keys
 from drlctl.envs.scenario import Scenario, decode_scenario, redact_scenario
 from drlctl.runtime.errors import InvalidInput
 from drlctl.runtime.storage.files import read_json, write_atomically, write_json
-
-if TYPE_CHECKING:  # reports read the curve without the `train` extra
-    from stable_baselines3.common.base_class import BaseAlgorithm
-
-Agent = TypeVar("Agent", bound="BaseAlgorithm")
 
 RUN_NAME = "run.json"
 CURVE_NAME = "curve.jsonl"
@@ -115,31 +112,11 @@ class TrainingFolder:
         kept = msgspec.structs.replace(request, scenario=redact_scenario(request.scenario))
         write_json(self.path / RUN_NAME, kept)
 
-    def load_checkpoint(self, agent: Agent, name: str) -> Agent:
-        """A saved agent, with the environment and the code of `agent`.
-
-        Raises InvalidInput if the file is damaged.
-        """
-        code = {  # a pickle names code by its module, which another version of drlctl may not have
-            "policy_class": agent.policy_class,
-            "policy_kwargs": agent.policy_kwargs,
-            "action_space": agent.action_space,
-            "learning_rate": agent.learning_rate,
-            "lr_schedule": agent.lr_schedule,
-        }
-        try:
-            return type(agent).load(
-                self.path / name, env=agent.get_env(), device="cpu", custom_objects=code
-            )
-        except Exception as exc:  # unpickling can raise anything
-            raise InvalidInput(
-                f"cannot resume from {self.path / name}: {exc}; train again without --resume"
-            ) from exc
-
-    def save_checkpoint(self, agent: BaseAlgorithm, name: str) -> None:
-        """Save the agent and its optimiser atomically."""
+    @contextmanager
+    def replace_checkpoint(self, name: str) -> Iterator[Path]:
+        """A path to write to, whose file then replaces the checkpoint atomically."""
         temporary = self.path / f".new-{name}"
-        agent.save(temporary)
+        yield temporary
         os.replace(temporary, self.path / name)
 
     def append(self, point: CurvePoint) -> None:

@@ -28,7 +28,7 @@ from stable_baselines3.common.logger import Logger, configure
 from drlctl.agents.heuristics.pretrained import load_pretrained_network
 from drlctl.agents.heuristics.queue_price import QueuePrice
 from drlctl.agents.heuristics.tau_rules import TauControl
-from drlctl.agents.learned.bundle import TAU_PREFIX, Bundle, BundleManifest, Provenance
+from drlctl.agents.learned.bundle import TAU_PREFIX, Bundle, BundleManifest, Provenance, load_bundle
 from drlctl.agents.learned.hardware import derive_hardware
 from drlctl.agents.learned.network import NetworkShape, Weights, price_first_feature
 from drlctl.agents.training.algorithms import (
@@ -39,6 +39,7 @@ from drlctl.agents.training.algorithms import (
     make_ppo,
     standardise_inputs,
 )
+from drlctl.agents.training.checkpoints import load_agent
 from drlctl.agents.training.configs import (
     TAU_PPO_CONFIG,
     Algorithm,
@@ -66,7 +67,12 @@ from drlctl.agents.wrappers.tau_env import TauEnv
 from drlctl.agents.wrappers.vecenv import SB3VecEnv
 from drlctl.envs.cost.action_set import build_action_set_costs, hash_decisions
 from drlctl.envs.cost.model import CostModel
-from drlctl.envs.features.encoder import LEAST_RISK, USUAL_COST, get_schema, list_state_fields
+from drlctl.envs.features.encoder import (
+    LEAST_RISK,
+    USUAL_COST,
+    list_feature_names,
+    list_state_fields,
+)
 from drlctl.envs.features.job import TAU_FIELDS
 from drlctl.envs.objective import price_miss
 from drlctl.envs.scenario import Scenario
@@ -163,7 +169,7 @@ def train(
         out_dir: The run folder (agents/training/folder.py), which is written during training.
         progress: Called after each evaluation.
         config: The hyperparameters, by default the scenario's.
-        decisions: The candidates, by default the action set.
+        decisions: The candidates, by default the action set, or those of the run that is resumed.
         num_evaluations: The number of evaluations during training.
         num_held_out: The number of episodes of each evaluation.
         resume: Continue from the folder's checkpoint, if there is one. This needs the same
@@ -186,6 +192,7 @@ def train(
     torch.set_num_threads(1)
     timesteps = timesteps or choose_training_steps(scenario)
     config = config or build_config(algo, scenario.training.settings, fine_tune=fine_tune)
+    decisions = decisions or (_read_decisions(out_dir) if resume else None)
     decisions = decisions or build_action_set_costs(scenario, profile).decisions
     num_envs = num_envs or _choose_num_envs(scenario, timesteps)
     num_evaluations = num_evaluations or scenario.scale_episodes(NUM_EVALUATIONS)
@@ -264,6 +271,14 @@ def train(
     )
 
 
+def _read_decisions(out_dir: Path) -> tuple[Decision, ...] | None:
+    """The candidates of a run that can be resumed. Today's action set may have other ones."""
+    folder = TrainingFolder(out_dir)
+    if not folder.can_resume(CHECKPOINT_NAME):
+        return None
+    return load_bundle(folder.bundle_path).manifest.cost_model.decisions
+
+
 def _choose_num_envs(scenario: Scenario, timesteps: int) -> int:
     if scenario.training.num_envs:
         return scenario.training.num_envs
@@ -321,9 +336,7 @@ def _make_request_phase(fixed_tau: Weights | None, num_steps: int) -> TrainingPh
 
 def _make_tau_phase(bundle: Bundle, num_steps: int, first_step: int) -> TrainingPhase:
     """The phase that trains the network for tau, beside the bundle's network for requests."""
-    request_arrays = {
-        name: array for name, array in bundle.arrays.items() if not name.startswith(TAU_PREFIX)
-    }
+    request_arrays = dict(bundle.widen_network().arrays)
     return TrainingPhase(TAU_PREFIX, request_arrays, num_steps, TAUS_NAME, first_step)
 
 
@@ -420,7 +433,8 @@ def learn(
     """
     phase = eval_callback.phase
     if resumed is not None and resumed.can_resume(phase.checkpoint):
-        agent = resumed.load_checkpoint(agent, phase.checkpoint)
+        path = resumed.path / phase.checkpoint
+        agent = load_agent(agent, eval_callback.features, path, decides_tau=bool(phase.prefix))
         eval_callback.resume(agent.num_timesteps)
 
     agent.set_logger(logger)
@@ -501,14 +515,15 @@ def _build_manifest(
     scores: dict[str, float],
     taus: Weights | None,
 ) -> BundleManifest:
+    features = list_feature_names(cost_model)
     return BundleManifest(
         algorithm="ppo" if isinstance(agent, PPO) else "dqn",
         network=get_scorer(agent).shape,
         tau_network=taus.shape if taus is not None else None,
-        feature_schema=get_schema(cost_model),
+        feature_schema=features.schema,
         action_set_digest=hash_decisions(cost_model.decisions),
         cost_model=cost_model,
-        provenance=provenance,
+        provenance=replace(provenance, features=features),
         scores=scores,
     )
 

@@ -12,6 +12,7 @@ from collections.abc import Callable, Mapping
 from functools import partial
 from typing import Any
 
+import msgspec
 import numpy as np
 from gymnasium import spaces
 from stable_baselines3.common.save_util import load_from_zip_file
@@ -19,9 +20,12 @@ from stable_baselines3.common.save_util import load_from_zip_file
 from drlctl.agents.wrappers.function import FunctionPolicy
 from drlctl.agents.wrappers.replay import take_row
 from drlctl.envs.cost.model import CostModel
-from drlctl.envs.features.encoder import SCHEMA, Features
+from drlctl.envs.features.encoder import Features, list_feature_names
+from drlctl.envs.features.names import NUMBERED, FeatureNames
+from drlctl.envs.features.view import StoredView
 from drlctl.envs.wrapper_record import WrapperRecord
 from drlctl.runtime.errors import InvalidInput
+from drlctl.runtime.storage.newer_data import describe_newer_file
 
 NOT_HYPERPARAMETERS = frozenset({
     "action_space", "ep_info_buffer", "ep_success_buffer", "exploration_rate", "num_timesteps",
@@ -61,11 +65,21 @@ def load_agent(path: str) -> Callable[[CostModel, CostModel], AgentPolicy]:
             " drlctl whose actions decide requests, or call it in a function as"
             " examples/own_agent.py does"
         )
-    if getattr(network.action_space, "feature_schema", None) != SCHEMA:
+    return partial(AgentPolicy, network, data, _read_features(network.action_space, path))
+
+
+def _read_features(action_space: Any, path: str) -> FeatureNames:
+    """The features of the environment in which an agent was trained. Raises InvalidInput."""
+    if hasattr(action_space, "feature_names"):
+        return msgspec.convert(action_space.feature_names, FeatureNames)
+
+    _, job, _ = action_space.meaning
+    schema = getattr(action_space, "feature_schema", "") + ("" if job is None else "+job")
+    if schema not in NUMBERED:
         raise InvalidInput(
-            f"{path} was trained on the features of another version of drlctl; train it again"
+            f"{path} was trained on the features of a drlctl before 0.4.0; train it again"
         )
-    return partial(AgentPolicy, network, data)
+    return NUMBERED[schema]
 
 
 class AgentPolicy(FunctionPolicy):
@@ -75,14 +89,24 @@ class AgentPolicy(FunctionPolicy):
     """
 
     def __init__(
-        self, network: Any, data: Mapping[str, Any], decisions: CostModel, _action_set: CostModel
+        self,
+        network: Any,
+        data: Mapping[str, Any],
+        features: FeatureNames,
+        decisions: CostModel,
+        _action_set: CostModel,
     ) -> None:
-        """Make a policy from the agent's network and the entries `data` of its file.
+        """Make a policy from the agent's network, the entries `data` of its file, and its features.
 
         Raises InvalidDecision if the agent has an action that is not allowed, and InvalidInput if
         it was trained on other observations.
         """
         super().__init__(network.predict, network.action_space.meaning, (), decisions)
+        if missing := features.list_missing(list_feature_names(self._candidates)):
+            raise InvalidInput(describe_newer_file("the agent", f"it has the feature {missing[0]}"))
+
+        _, _, choice = network.action_space.meaning
+        self._view = view = StoredView(self._candidates, choice, features)
         self._network = network
         self._memory = None
         """The state of a recurrent network."""
@@ -105,7 +129,7 @@ class AgentPolicy(FunctionPolicy):
                 f"the agent was trained on observations in {_abbreviate(trained)}, but its view"
                 f" gives {_abbreviate(self._view.space)}; {USE_A_FUNCTION}"
             )
-        if _seems_normalised(data, getattr(self._view, "exact_space", trained)):
+        if _seems_normalised(data, getattr(view.inner, "exact_space", trained)):
             raise InvalidInput(
                 "the agent was trained behind VecNormalize or another wrapper that changes"
                 f" observations; {USE_A_FUNCTION}"

@@ -50,7 +50,7 @@ class RequestEnv(OffloadWrapper):
         self.single_action_space = spaces.Discrete(cost_model.num_decisions)
 
         # These attributes are saved with an agent, and agent.py reads them.
-        for name in ("meaning", "feature_schema"):
+        for name in ("meaning", "feature_names"):
             vars(self.single_action_space)[name] = vars(env.single_action_space).get(name)
         self.observation_space = batch_space(self.single_observation_space, self.num_envs)
         self.action_space = batch_space(self.single_action_space, self.num_envs)

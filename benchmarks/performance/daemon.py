@@ -17,7 +17,7 @@ from drlctl.agents.learned.bundle import Bundle, BundleManifest, Provenance
 from drlctl.agents.learned.network import NetworkShape
 from drlctl.envs.cost.action_set import build_action_set, hash_decisions
 from drlctl.envs.cost.model import CostModel, build_cost_model
-from drlctl.envs.features.encoder import CANDIDATE_FIELDS, SCHEMA, STATE_FIELDS
+from drlctl.envs.features.encoder import CANDIDATE_FIELDS, STATE_FIELDS, list_feature_names
 from drlctl.envs.scenario import load_scenario
 from drlctl.policy.device_policy import RunningPolicy
 from drlctl.policy.model_policy import ModelPolicy
@@ -45,15 +45,21 @@ def random_bundle() -> Bundle:
         for name, size in shape.list_tensor_shapes().items()
     }
 
+    features = list_feature_names(cost_model)
     manifest = BundleManifest(
         algorithm="ppo",
         network=shape,
-        feature_schema=SCHEMA,
+        feature_schema=features.schema,
         action_set_digest=hash_decisions(cost_model.decisions),
         cost_model=cost_model,
         weights_sha256="",
         provenance=Provenance(
-            scenario="congested", seed=0, timesteps=0, profile_digest="", created_at=""
+            scenario="congested",
+            seed=0,
+            timesteps=0,
+            profile_digest="",
+            created_at="",
+            features=features,
         ),
     )
     return Bundle(manifest=manifest, arrays=arrays)

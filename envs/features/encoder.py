@@ -12,6 +12,8 @@ other requests. What that is worth is left to the policy.
 A network scores each candidate alone. So the last fields of the state summarise the alternatives,
 which later requests have too. Their unit "log" is asinh(20 x) / 2 of a candidate's feature x, which
 is 5 if there is no such candidate.
+
+Stored policies name their features (names.py). So a feature never changes its value: add another.
 """
 
 from __future__ import annotations
@@ -33,6 +35,7 @@ from drlctl.envs.cost.model import CostModel, remove_tuning
 from drlctl.envs.cost.predictor import ROWS, BoolArray, Predictor, Timeline
 from drlctl.envs.features.field import BOUND, Field
 from drlctl.envs.features.job import JOB_FIELDS, TAU_FIELDS, JobEncoder
+from drlctl.envs.features.names import FeatureNames
 from drlctl.envs.observation_batch import NUM_OTHERS, OTHERS_JOBS, FloatArray, RawState
 from drlctl.runtime.messages import TIERS, Observation
 
@@ -237,28 +240,21 @@ CANDIDATE_FIELDS = (
 STATE = {field.name: index for index, field in enumerate(STATE_FIELDS)}
 CANDIDATE = {field.name: index for index, field in enumerate(CANDIDATE_FIELDS)}
 
-SCHEMA = "8"
-"""Version of the features.
-
-Raise it if the value of any feature changes: policies of another version are not loaded.
-"""
-
-
-def get_schema(cost_model: CostModel) -> str:
-    """Return the name of the features that an `Encoder` of this cost model computes.
-
-    It is their version, with `+job` if a training job runs beside the requests.
-    """
-    if cost_model.job is None:
-        return SCHEMA
-    return f"{SCHEMA}+job"
-
 
 def list_state_fields(cost_model: CostModel) -> tuple[Field, ...]:
     """List STATE_FIELDS, and JOB_FIELDS if a training job runs beside the requests."""
     if cost_model.job is None:
         return STATE_FIELDS
     return (*STATE_FIELDS, *JOB_FIELDS)
+
+
+def list_feature_names(cost_model: CostModel) -> FeatureNames:
+    """List the names of all features of this cost model."""
+    return FeatureNames(
+        state=tuple(field.name for field in list_state_fields(cost_model)),
+        candidates=tuple(field.name for field in CANDIDATE_FIELDS),
+        taus=tuple(field.name for field in TAU_FIELDS) if cost_model.job is not None else (),
+    )
 
 
 class Features(NamedTuple):

@@ -24,8 +24,15 @@ import numpy.typing as npt
 from gymnasium import spaces
 
 from drlctl.envs.cost.model import CostModel
-from drlctl.envs.features.encoder import CANDIDATE_FIELDS, Encoder, Features, list_state_fields
+from drlctl.envs.features.encoder import (
+    CANDIDATE_FIELDS,
+    Encoder,
+    Features,
+    list_feature_names,
+    list_state_fields,
+)
 from drlctl.envs.features.field import BOUND, Field
+from drlctl.envs.features.names import FeatureNames
 from drlctl.envs.observation_batch import RawState
 from drlctl.runtime.errors import InvalidInput, describe_unknown_name
 
@@ -99,6 +106,42 @@ class FlatFeatures:
 
 def _find_indices(fields: Sequence[Field], names: Sequence[str]) -> list[int]:
     return [index for index, field in enumerate(fields) if field.name in names]
+
+
+class StoredView:
+    """The view of a stored agent, which sees only the features that existed in its training."""
+
+    def __init__(self, cost_model: CostModel, choice: ViewChoice, trained: FeatureNames) -> None:
+        present = list_feature_names(cost_model)
+        self._columns = trained.locate(present)
+        self._taus = trained.locate(present, of_taus=True).candidates
+        self._is_flat = choice is not None and not callable(choice)
+        if choice is not None and not callable(choice):
+            choice = choice or (*trained.state, *trained.candidates)
+        self.inner = make_view(cost_model, choice)
+
+        self.space = self.inner.space
+        if choice is None:
+            whole = Encoder(cost_model).space
+            self.space = spaces.Dict({name: self._narrow(name, whole[name]) for name in whole})
+
+    def _narrow(self, name: str, space: spaces.Space[Any]) -> spaces.Space[Any]:
+        if not isinstance(space, spaces.Box):  # a mask
+            return space
+        columns = self._taus if name == "taus" else getattr(self._columns, name)
+        return spaces.Box(space.low[..., columns], space.high[..., columns], dtype=np.float32)
+
+    def __call__(self, raw: RawState, features: Features) -> Any:
+        """What the agent sees of N observations, which have all features."""
+        if self._is_flat:  # it selects by name itself
+            return self.inner(raw, features)
+
+        known = features._replace(
+            state=features.state[:, self._columns.state],
+            candidates=features.candidates[:, :, self._columns.candidates],
+            taus=None if features.taus is None else features.taus[:, :, self._taus],
+        )
+        return self.inner(raw, known)
 
 
 def make_view(cost_model: CostModel, choice: ViewChoice) -> View:

@@ -29,16 +29,16 @@ from typing import NamedTuple
 
 import numpy as np
 import torch
-from safetensors.numpy import load_file, save_file
 
-from drlctl.agents.heuristics.pretrained import WEIGHTS
+from drlctl.agents.heuristics.pretrained import WEIGHTS, load_weights, save_weights
 from drlctl.agents.heuristics.queue_price import QueuePrice
 from drlctl.agents.learned.network import NetworkShape, ScoringNetwork
 from drlctl.agents.training.configs import NetworkConfig
 from drlctl.agents.training.eval_callback import make_action_selector
 from drlctl.agents.training.scoring import CandidateScorer, standardise
 from drlctl.agents.tuning.held_out import HeldOut
-from drlctl.envs.features.encoder import CANDIDATE_FIELDS, STATE_FIELDS
+from drlctl.envs.features.encoder import CANDIDATE, CANDIDATE_FIELDS, STATE, STATE_FIELDS
+from drlctl.envs.features.names import FeatureNames
 from drlctl.envs.make import load_shipped_profile
 from drlctl.envs.objective import price_miss
 from drlctl.envs.simulation.supported import list_event_driven_features
@@ -55,6 +55,7 @@ from drlctl.runtime.transport.link_rates import TraceRate
 
 log = logging.getLogger(__name__)
 
+FEATURES = FeatureNames(state=tuple(STATE), candidates=tuple(CANDIDATE))
 SHAPE = NetworkShape(
     state_size=len(STATE_FIELDS),
     candidate_size=len(CANDIDATE_FIELDS),
@@ -143,7 +144,7 @@ def pretrain(
     shown = demonstrate(itertools.islice(draw(first_seed), num_shown), rng)
     standardise(scorer, shown)
     if start:
-        scorer.load(load_file(start))
+        scorer.load(load_weights(start, FEATURES).arrays)
     scorer.of_state.gain[[field.name in IGNORED for field in STATE_FIELDS]] = 0.0
     if not start:
         imitate(scorer, shown, UPDATES_PER_SCENARIO * num_shown)
@@ -156,7 +157,7 @@ def pretrain(
             improver.play_round(
                 first_seed + num_shown + number * SCENARIOS_PER_ROUND, number / num_rounds
             )
-            save_file(scorer.arrays(), path)
+            save_weights(scorer.arrays(), FEATURES, path)
             if number % max(1, num_rounds // NUM_CHECKPOINTS) == 0:
                 minutes = (time.perf_counter() - started_at_s) / 60
                 log.info(

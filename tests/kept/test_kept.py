@@ -12,9 +12,8 @@ import msgspec
 import numpy as np
 import pytest
 
-from drlctl.agents.learned.bundle import BUNDLE_SCHEMA, load_bundle, read_bundle
+from drlctl.agents.learned.bundle import load_bundle, read_bundle
 from drlctl.agents.learned.policy import BundlePolicy
-from drlctl.envs.features.encoder import SCHEMA as FEATURE_SCHEMA
 from drlctl.policy.model_policy import open_policy
 from drlctl.runtime.artifacts.manifest import FORMAT, load_manifest
 from drlctl.runtime.artifacts.version import NOT_IN_VERSION
@@ -143,8 +142,7 @@ def test_the_model_has_its_version_and_gives_its_predictions_at_every_cut(folder
 @EVERY_VERSION
 def test_the_bundle_has_its_signature_and_makes_its_decisions(folder: Path) -> None:
     kept = read_json(folder / "decisions.json", KeptDecisions, "kept decisions")
-    written = json_in(folder / "bundle" / "manifest.json")
-    if written["schema"] < BUNDLE_SCHEMA or written["feature_schema"] != FEATURE_SCHEMA:
+    if folder.name in ("0.2.0", "0.3.0"):
         with pytest.raises(
             InvalidBundle, match=r"train the bundle again|train it with this drlctl"
         ):

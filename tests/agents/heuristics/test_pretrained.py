@@ -9,17 +9,17 @@ from pathlib import Path
 import msgspec
 import numpy as np
 import pytest
-from safetensors.numpy import load_file
 
-from drlctl.agents.heuristics.pretrained import WEIGHTS, make_pretrained_policy
+from drlctl.agents.heuristics.pretrained import WEIGHTS, load_weights, make_pretrained_policy
 from drlctl.agents.heuristics.queue_price import QueuePrice
 from drlctl.agents.learned.network import ScoringNetwork, price_first_feature
 from drlctl.agents.tuning.held_out import HeldOut
 from drlctl.envs.cost.action_set import build_action_set_costs, sample_states
-from drlctl.envs.features.encoder import CANDIDATE, STATE_FIELDS
+from drlctl.envs.features.encoder import CANDIDATE
+from drlctl.envs.features.names import NUMBERED
 from drlctl.envs.make import load_shipped_profile, resolve
 from drlctl.envs.scenario import load_scenario
-from drlctl.experiments.pretraining.__main__ import IGNORED, SHAPE, pretrain
+from drlctl.experiments.pretraining.__main__ import FEATURES, IGNORED, SHAPE, pretrain
 from drlctl.experiments.pretraining.experience import vary_prices
 from drlctl.experiments.pretraining.scenarios import BASE_MODELS, SampledScenario, draw_scenarios
 
@@ -101,14 +101,11 @@ def test_a_training_writes_weights_like_the_installed_ones(tmp_path: Path) -> No
         seed=0,
         path=tmp_path / "weights",
     )
-    trained, installed = load_file(tmp_path / "weights"), load_file(WEIGHTS)
-    assert {name: array.shape for name, array in trained.items()} == {
-        name: array.shape for name, array in installed.items()
-    }
-    for arrays in (trained, installed):
-        assert arrays["state_weight"].any(axis=0).tolist() == [
-            field.name not in IGNORED for field in STATE_FIELDS
-        ]
+    for path in (tmp_path / "weights", WEIGHTS):
+        weights = load_weights(path, FEATURES)
+        assert weights.shape == SHAPE
+        used = dict(zip(FEATURES.state, weights.arrays["state_weight"].any(axis=0), strict=True))
+        assert all(used[name] == (name not in IGNORED) for name in NUMBERED["8"].state)
 
 
 def test_prices_in_other_units_change_no_decision() -> None:

@@ -19,15 +19,21 @@ from drlctl.agents.learned.bundle import (
     MANIFEST_NAME,
     MAX_MANIFEST_BYTES,
     WEIGHTS_NAME,
+    Bundle,
     BundleManifest,
     load_bundle,
     save_bundle,
 )
+from drlctl.agents.learned.network import ScoringNetwork
+from drlctl.agents.learned.policy import BundlePolicy
 from drlctl.envs.cost.model import PER_EXIT_PATH
+from drlctl.envs.features.encoder import Encoder
+from drlctl.envs.features.names import FeatureNames
 from drlctl.envs.objective import Objective
 from drlctl.runtime.errors import InvalidBundle
 from drlctl.runtime.profiling.profile import Overheads
 from tests.support.envs.job_views import TRAITS
+from tests.support.envs.profiles import make_observation
 from tests.support.policies.random_bundles import cost_models, make_bundle
 
 
@@ -329,3 +335,30 @@ def test_another_action_set_is_refused(path: Path) -> None:
     bundle.check_action_set(bundle.manifest.action_set_digest)
     with pytest.raises(InvalidBundle, match="action set"):
         bundle.check_action_set("0" * 64)
+
+
+def test_a_network_gets_only_the_features_that_its_bundle_names(tmp_path: Path) -> None:
+    """As after an upgrade that has added the second feature of the state and of the candidates."""
+    whole = make_bundle()
+    now = whole.manifest.features
+    names = FeatureNames(
+        state=now.state[:1] + now.state[2:], candidates=now.candidates[:1] + now.candidates[2:]
+    )
+    shape = msgspec.structs.replace(
+        whole.manifest.network, state_size=len(names.state), candidate_size=len(names.candidates)
+    )
+    axes = {"state_weight": 1, "candidate_weight": 1, "output_weight": 0, "output_bias": 0}
+    arrays = whole.arrays | {name: np.delete(whole.arrays[name], 1, axes[name]) for name in axes}
+    provenance = msgspec.structs.replace(whole.manifest.provenance, features=names)
+    manifest = msgspec.structs.replace(
+        whole.manifest, network=shape, feature_schema=names.schema, provenance=provenance
+    )
+    save_bundle(Bundle(manifest=manifest, arrays=arrays), tmp_path / "older")
+
+    observation = make_observation(edge__backlog_s=0.1)
+    state, candidates, mask, *_ = Encoder(manifest.cost_model).encode_one(observation)
+    expected = ScoringNetwork(shape, arrays).compute_logits(
+        np.delete(state[0], 1), np.delete(candidates[0], 1, axis=1), mask[0]
+    )
+    scores = BundlePolicy(load_bundle(tmp_path / "older")).compute_scores(observation)
+    np.testing.assert_allclose(scores, expected, rtol=1e-4)

@@ -213,10 +213,9 @@ def test_a_file_without_an_agent_of_drlctl_is_refused(tmp_path: Path) -> None:
             import_policies([f"{tmp_path}/{name}.zip"])
 
 
-def test_a_file_with_other_features_of_the_same_shape_is_refused(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    _train(tmp_path / "agent.zip", _make_vec(view=()))
-    monkeypatch.setattr("drlctl.agents.wrappers.agent.SCHEMA", "next")
-    with pytest.raises(InvalidInput, match="features of another version"):
-        import_policies([f"{tmp_path}/agent.zip"])
+def test_a_file_with_features_of_a_newer_version_is_refused(tmp_path: Path) -> None:
+    env = gymnasium.make("drlctl/OffloadSim-v2", scenario=SHORT).unwrapped
+    env.action_space.feature_names["state"] += ("new",)
+    PPO("MultiInputPolicy", env).save(path := str(tmp_path / "agent.zip"))
+    with pytest.raises(InvalidInput, match=r"upgrade drlctl .* feature new"):
+        import_policies([path])[path](env.cost_model, env.cost_model)

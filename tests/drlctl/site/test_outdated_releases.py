@@ -20,7 +20,7 @@ from drlctl.agents.learned.bundle import (
     save_bundle,
 )
 from drlctl.controller.release_source import ReleaseSource
-from drlctl.envs.features import encoder
+from drlctl.envs.features.names import FeatureNames
 from drlctl.operate.founding import prepare_controller, prepare_site
 from drlctl.operate.publishing import publish
 from drlctl.policy.device_policy import PolicyLoader
@@ -43,14 +43,17 @@ def mark_as_trained(bundle: bundles.Bundle) -> bundles.Bundle:
     return pack_bundle(replace(bundle, manifest=replace(bundle.manifest, provenance=provenance)))
 
 
-def upgrade(monkeypatch: pytest.MonkeyPatch, changed: str = "features") -> None:
-    """Become a later version, whose features or format of bundles have changed."""
-    if changed == "format":
-        monkeypatch.setattr(bundles, "BUNDLE_SCHEMA", bundles.BUNDLE_SCHEMA + 1)
-        return
-    later = str(int(encoder.SCHEMA) + 1)
-    monkeypatch.setattr(encoder, "SCHEMA", later)
-    monkeypatch.setattr(bundles, "SCHEMA", later)
+def upgrade(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Become a later version, whose format of bundles has changed."""
+    monkeypatch.setattr(bundles, "BUNDLE_SCHEMA", bundles.BUNDLE_SCHEMA + 1)
+
+
+def replace_features(
+    bundle: bundles.Bundle, schema: str, names: FeatureNames | None
+) -> bundles.Bundle:
+    provenance = replace(bundle.manifest.provenance, features=names)
+    manifest = replace(bundle.manifest, feature_schema=schema, provenance=provenance)
+    return pack_bundle(replace(bundle, manifest=manifest))
 
 
 @pytest.mark.parametrize("changed", ["features", "format"])
@@ -64,7 +67,10 @@ def test_a_device_decides_with_the_pretrained_policy_and_warns(
 ) -> None:
     cost_model = replace(make_cost_model(), job=TRAITS if decides_tau else None)
     trained = mark_as_trained(make_bundle(cost_model=cost_model, scale=1.0))
-    upgrade(monkeypatch, changed)
+    if changed == "format":
+        upgrade(monkeypatch)
+    else:
+        trained = replace_features(trained, "7", None)
     policy = PolicyLoader(DEVICE).load("", trained.files, MANIFEST, 2.0)
 
     assert "pretrained policy decides in its place" in caplog.text
@@ -86,12 +92,10 @@ def test_only_a_trained_network_gets_a_warning(monkeypatch: pytest.MonkeyPatch) 
     assert not open_policy("greedy", [*trained, msgspec.json.encode(make_cost_model())]).warning
 
 
-def test_a_newer_policy_is_refused_because_its_canary_would_test_another_one(
-    monkeypatch: pytest.MonkeyPatch,
-) -> None:
-    with monkeypatch.context() as patch:
-        upgrade(patch)
-        newer = mark_as_trained(make_bundle()).files
+def test_a_newer_policy_is_refused_because_its_canary_would_test_another_one() -> None:
+    trained = mark_as_trained(make_bundle())
+    names = replace(trained.manifest.features, state=("new", *trained.manifest.features.state[1:]))
+    newer = replace_features(trained, names.schema, names).files
     with pytest.raises(InvalidBundle, match="upgrade drlctl on this host"):
         open_policy("", newer)
 
@@ -136,7 +140,7 @@ def test_a_service_can_repeat_its_first_command_but_no_outdated_bundle_is_releas
     upgrade(monkeypatch)
     prepare_controller(site, site.with_name("bundle"), "", "", ())
     assert start_controller(site)["net"].warning
-    with pytest.raises(InvalidBundle, match="train it with this drlctl"):
+    with pytest.raises(InvalidBundle, match="train the bundle again"):
         prepare_controller(site, other, "", "", ())
 
 

@@ -8,7 +8,7 @@ import pytest
 
 from drlctl.envs.cost.model import build_cost_model, list_valid_decisions
 from drlctl.envs.cost.training_job import JobTraits
-from drlctl.envs.features.encoder import Encoder, get_schema, list_state_fields
+from drlctl.envs.features.encoder import Encoder, list_state_fields
 from drlctl.envs.features.job import JOB_FIELDS, TAU_FIELDS
 from drlctl.envs.observation_batch import JOB_ROWS, RawState, make_job_column
 from drlctl.runtime.errors import InvalidInput, InvalidProfile
@@ -104,7 +104,6 @@ def test_a_tau_is_chosen_where_one_is_due_and_nowhere_else() -> None:
     assert unseen.tolist() == [[False, True, False]]
     without, with_job = encoder(None), encoder()
     assert without.encode(idle()).taus is None
-    assert get_schema(without.cost_model) != get_schema(with_job.cost_model)
     assert len(list_state_fields(with_job.cost_model)) - len(
         list_state_fields(without.cost_model)
     ) == len(JOB_FIELDS)

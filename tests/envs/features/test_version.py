@@ -1,4 +1,4 @@
-"""Test that the values of features change only together with their version."""
+"""Test that the values of features of 0.4.0 never change."""
 
 from __future__ import annotations
 
@@ -7,8 +7,10 @@ import pytest
 from msgspec.structs import replace
 
 from drlctl.envs.cost.model import CostModel, build_cost_model
-from drlctl.envs.features.encoder import Encoder, get_schema
-from drlctl.envs.observation_batch import RAW_FIELDS, RawState, make_job_column
+from drlctl.envs.features.encoder import Encoder
+from drlctl.envs.features.names import NUMBERED
+from drlctl.envs.features.view import StoredView
+from drlctl.envs.observation_batch import RawState, make_job_column
 from drlctl.runtime.energy.model import RadioPower, RadioStates
 from tests.support.envs.job_views import TRAITS, VIEW
 from tests.support.envs.profiles import make_fixed_scenario, make_profile
@@ -19,9 +21,20 @@ RECORDED = {
 }
 """Schema -> a checksum of each array.
 
-If one changes, raise SCHEMA in envs/features/encoder.py, and measure the pretrained policy again.
+If one changes, stored policies decide differently. Keep the feature, and add one with a new name.
 """
 NUM_STATES = 16
+RAW_FIELDS = (
+    "arrival_rate_per_s", "cloud_age_s", "cloud_backlog_s", "cloud_num_own", "cloud_num_waiting",
+    "cloud_reachable", "deadline_s", "device_backlog_s", "device_num_own", "edge_age_s",
+    "edge_backlog_s", "edge_num_own", "edge_num_waiting", "edge_reachable", "mean_edge_backlog_s",
+    "mean_gap_s", "mean_neighbours_load", "mean_uplink_rate_bytes_per_s", "neighbours_load",
+    "num_in_flight", "radio_idle_s", "recent_gap_s", "uplink_age_s", "uplink_delay_s",
+    "uplink_outstanding_bytes", "uplink_overdue_s", "uplink_rate_bytes_per_s", "uplink_response_s",
+    "uplink_spread", "waited_s", "wan_age_s", "wan_delay_s", "wan_outstanding_bytes",
+    "wan_rate_bytes_per_s", "wan_response_s",
+)  # fmt: skip
+"""The fields of RawState in 0.4.0. Later ones keep their empty values."""
 PLAIN = build_cost_model(make_profile(), make_fixed_scenario())
 RADIO = RadioPower(states=RadioStates(tail_s=0.1))
 
@@ -35,7 +48,7 @@ def states(cost_model: CostModel) -> RawState:
     """States in which every field varies."""
     raw = RawState.empty(NUM_STATES)
     scales = {"bytes_per_s": 2e6, "_bytes": 2e4, "_per_s": 20.0, "deadline_s": 0.3, "_s": 0.03}
-    for row, name in enumerate(sorted(RAW_FIELDS)):
+    for row, name in enumerate(RAW_FIELDS):
         scale = next((scale for suffix, scale in scales.items() if name.endswith(suffix)), 1.0)
         setattr(
             raw,
@@ -50,9 +63,12 @@ def states(cost_model: CostModel) -> RawState:
     return raw
 
 
-@pytest.mark.parametrize("cost_model", [PLAIN, replace(PLAIN, job=TRAITS)], ids=get_schema)
-def test_features_keep_their_values(cost_model: CostModel) -> None:
+@pytest.mark.parametrize("schema", RECORDED)
+def test_features_keep_their_values(schema: str) -> None:
     """Saved policies depend on them."""
-    features = Encoder(replace(cost_model, radio_power=RADIO)).encode(states(cost_model)).as_dict()
+    cost_model = replace(PLAIN, radio_power=RADIO, job=TRAITS if "job" in schema else None)
+    raw = states(cost_model)
+    view = StoredView(cost_model, None, NUMBERED[schema])
+    features = view(raw, Encoder(cost_model).encode(raw))
     sums = [float(array.ravel() @ spread(array.size, 0)) for array in features.values()]
-    assert sums == pytest.approx(RECORDED[get_schema(cost_model)], rel=1e-5)
+    assert sums == pytest.approx(RECORDED[schema], rel=1e-5)

@@ -13,7 +13,7 @@ from drlctl.agents.learned.bundle import TAU_PREFIX, Bundle, BundleManifest, Pro
 from drlctl.agents.learned.network import NetworkShape
 from drlctl.envs.cost.action_set import hash_decisions
 from drlctl.envs.cost.model import CostModel, build_cost_model
-from drlctl.envs.features.encoder import CANDIDATE_FIELDS, get_schema, list_state_fields
+from drlctl.envs.features.encoder import CANDIDATE_FIELDS, list_feature_names, list_state_fields
 from drlctl.envs.features.job import TAU_FIELDS
 from drlctl.envs.scenario import Scenario, load_scenario
 from drlctl.policy.pretrained import measure_reference, pack_pretrained_bundle
@@ -62,11 +62,12 @@ def make_bundle(seed: int = 0, cost_model: CostModel | None = None, scale: float
         if name.endswith("output_bias"):
             arrays[name][0] += 5  # mostly the cheapest decision, and the first tau
 
+    features = list_feature_names(cost_model)
     manifest = BundleManifest(
         algorithm="ppo",
         network=shape,
         tau_network=of_taus,
-        feature_schema=get_schema(cost_model),
+        feature_schema=features.schema,
         action_set_digest=hash_decisions(cost_model.decisions),
         cost_model=cost_model,
         weights_sha256=hashlib.sha256(b"").hexdigest(),
@@ -76,6 +77,7 @@ def make_bundle(seed: int = 0, cost_model: CostModel | None = None, scale: float
             timesteps=0,
             profile_digest="",
             created_at="2026-01-01T00:00:00+00:00",
+            features=features,
         ),
     )
     return Bundle(manifest=manifest, arrays=arrays)

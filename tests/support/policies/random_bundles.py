@@ -10,7 +10,7 @@ from drlctl.agents.learned.bundle import Bundle, BundleManifest, Provenance
 from drlctl.agents.learned.network import NetworkShape
 from drlctl.envs.cost.action_set import build_action_set, hash_decisions
 from drlctl.envs.cost.model import CostModel, build_cost_model
-from drlctl.envs.features.encoder import CANDIDATE_FIELDS, SCHEMA, STATE_FIELDS
+from drlctl.envs.features.encoder import CANDIDATE_FIELDS, STATE_FIELDS, list_feature_names
 from drlctl.envs.simulation.compiled.simulator import VectorSim
 from drlctl.runtime.messages import Observation
 from tests.support.envs.observations import to_observation
@@ -39,10 +39,11 @@ def make_bundle(seed: int = 0, hidden_size: int = 32) -> Bundle:
         name: rng.standard_normal(size).astype(np.float32)
         for name, size in shape.list_tensor_shapes().items()
     }
+    features = list_feature_names(cost_model)
     manifest = BundleManifest(
         algorithm="ppo",
         network=shape,
-        feature_schema=SCHEMA,
+        feature_schema=features.schema,
         action_set_digest=hash_decisions(cost_model.decisions),
         cost_model=cost_model,
         provenance=Provenance(
@@ -51,6 +52,7 @@ def make_bundle(seed: int = 0, hidden_size: int = 32) -> Bundle:
             timesteps=0,
             profile_digest="0" * 64,
             created_at="2026-01-01T00:00:00+00:00",
+            features=features,
         ),
     )
     return Bundle(manifest=manifest, arrays=arrays)
