@@ -13,6 +13,7 @@ import pytest
 from benchmarks.serving.sites.__main__ import SiteScore
 from benchmarks.serving.sites.generator import (
     BATCHING_GPU,
+    FIRST_WITH_OUTAGES,
     NAMED_SITES,
     RECOVERY_S,
     SMALL_GPU,
@@ -45,9 +46,11 @@ def test_the_rival_fills_the_bottleneck(name: str, expected_percent: float) -> N
 
 
 def test_the_latency_of_an_idle_site_by_hand() -> None:
-    """1.52 ms up, 0.344 down, 4 for the round trip, 1 for handling, 1 to decode, 10 to compute."""
+    """1.52 ms up, 0.36752 down, 4 for the round trip, 1 for handling, 1 to decode, 10 to compute."""
     site = SiteSpec((1,), 0.1, SMALL_GPU._replace(noise=0), num_cameras=1)
-    assert play_rival(site, RivalSettings("edge"), seed=0).latencies_s[0] == pytest.approx(0.017864)
+    assert play_rival(site, RivalSettings("edge"), seed=0).latencies_s[0] == pytest.approx(
+        0.01788752
+    )
 
 
 def test_generated_sites_repeat_and_differ() -> None:
@@ -56,6 +59,20 @@ def test_generated_sites_repeat_and_differ() -> None:
     site = draw_site(95080)  # tests and results name sites by their numbers
     assert (site.request_bytes, round(site.slo_s, 3), site.num_cameras) == (20_559, 0.196, 4)
     assert {site.edge.provider for site in sites} == {"cpu", "cuda", "backend"}
+
+
+def test_some_generated_sites_have_an_outage_in_which_nothing_reaches_the_edge() -> None:
+    sites = [draw_site(FIRST_WITH_OUTAGES + index) for index in range(40)]
+    dips = [each for each in sites if each.disturbance and each.disturbance.kind == "uplink dip"]
+    site = next(each for each in dips if each.disturbance.factor == 0)
+    outage = site.disturbance
+    physics = play_rival(site, RivalSettings("edge"), seed=1)
+    ends_s = [
+        request.at_s + latency_s
+        for request, latency_s in zip(physics.requests, physics.latencies_s, strict=True)
+        if outage.start_s < request.at_s
+    ]
+    assert outage.end_s < min(ends_s) < math.inf
 
 
 @pytest.mark.long

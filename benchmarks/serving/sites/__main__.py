@@ -1,11 +1,11 @@
 """Generated sites: the share of requests on time with drlctl, and with the best fixed placement.
 
-    python -m benchmarks.serving.sites --first 10000 --count 200
-    python -m benchmarks.serving.sites gpu-1.2x full-uplink 10042
+    python -m benchmarks.serving.sites --first 300000 --count 200
+    python -m benchmarks.serving.sites gpu-1.2x full-uplink 300042
 
 SIMULATED (physics.py), with drlctl's real state machines and no settings. The rival is tuned for
 each site, on other requests than it is judged on (rival.py). A site takes about 10 CPU-seconds.
-Sites below 2000 and from 70000 to 170199 have been used. Judge a change on others.
+Sites from 200000 on include outages. Those up to 219999 have been used; judge a change on others.
 """
 
 from __future__ import annotations
@@ -77,7 +77,7 @@ def main() -> None:
     formatter = argparse.RawDescriptionHelpFormatter
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=formatter)
     parser.add_argument("sites", nargs="*", help=f"numbers, or {', '.join(NAMED_SITES)}")
-    parser.add_argument("--first", type=int, default=10_000, help="the first site's number")
+    parser.add_argument("--first", type=int, default=300_000, help="the first site's number")
     parser.add_argument("--count", type=int, default=20)
     given = parser.parse_args()
     names = given.sites or [str(given.first + index) for index in range(given.count)]

@@ -13,6 +13,11 @@ RATES_PER_S = (8.0, 300.0)
 NUM_REQUESTS = 600
 RECOVERY_S = 5.0
 """Requests that arrive this long after a disturbance should not be affected by it."""
+FIRST_WITH_OUTAGES = 200_000
+"""Only sites from this number on may have an outage, because tests name earlier ones by number."""
+OUTAGE_SHARE = 0.15
+OUTAGES_S = (0.5, 8.0)
+"""From a handover to the restart of an access point."""
 
 SMALL_GPU = Hardware(1 / 6, cores=16, provider="cuda")
 GPU = SMALL_GPU._replace(slowdown=0.1)
@@ -73,6 +78,8 @@ def draw_site(seed: int) -> SiteSpec:
     slo_s = max(0.05, _estimate_idle_latency_s(site) * _draw_log(rng, 1.5, 10))
     duration_s = max(5.0, 10 * slo_s, NUM_REQUESTS / rate_per_s)
     disturbance = _draw_disturbance(rng, start_s=duration_s / 3)
+    if seed >= FIRST_WITH_OUTAGES and rng.random() < OUTAGE_SHARE:
+        disturbance = _draw_outage(rng, start_s=duration_s / 3)
     if disturbance is not None:
         duration_s = max(duration_s, disturbance.end_s + RECOVERY_S + duration_s / 3)
     return site._replace(
@@ -153,6 +160,11 @@ def _draw_disturbance(rng: random.Random, start_s: float) -> Disturbance | None:
         Disturbance("downlink dip", start_s, end_s, _draw_log(rng, 0.02, 0.3)),
     ]
     return rng.choice(disturbances) if rng.random() < 0.5 else None
+
+
+def _draw_outage(rng: random.Random, start_s: float) -> Disturbance:
+    """The uplink carries nothing. What was sent arrives afterwards, as with TCP."""
+    return Disturbance("uplink dip", start_s, start_s + _draw_log(rng, *OUTAGES_S), factor=0.0)
 
 
 def estimate_capacities_per_s(site: SiteSpec) -> dict[str, float]:

@@ -16,6 +16,12 @@ from typing import Any, NamedTuple
 from benchmarks.serving.sites.physics import START_S, Computation, SitePhysics
 from benchmarks.serving.sites.spec import VARIANT_TIMES, SiteSpec
 
+RESPONSE_HEADER_BYTES = 280
+"""What each response carries beside its tensor, also a refusal.
+
+That is the size of drlctl's own header, and stands for the HTTP headers and the JSON of a server.
+"""
+
 
 class RivalSettings(NamedTuple):
     """What an operator can tune."""
@@ -55,6 +61,10 @@ class FixedPlacement:
         else:
             go_on = partial(self._travel, route[1:], num_bytes, arrive)
             self._physics.send(route[0], route[1], num_bytes, go_on)
+
+    def _send_back(self, index: int, num_bytes: int, arrive: Callable[[int], None]) -> None:
+        route = self._list_route(index)[::-1]
+        self._travel(route, RESPONSE_HEADER_BYTES + num_bytes, partial(arrive, index))
 
     def _dispatch(self, device: int) -> None:
         physics = self._physics
@@ -102,7 +112,7 @@ class FixedPlacement:
         for index, queued_at_s in list(queue.items()):
             if physics.clock.now_s - queued_at_s > physics.site.slo_s / 2:
                 del queue[index]
-                self._travel(self._list_route(index)[::-1], 0, partial(self._release, index))
+                self._send_back(index, 0, self._release)
             elif not batch or physics.requests[index].model == physics.requests[batch[0]].model:
                 del queue[index]
                 batch.append(index)
@@ -114,7 +124,7 @@ class FixedPlacement:
         self._num_running[machine] -= 1
         for index in batch:
             num_bytes = self._physics.requests[index].model.response_bytes
-            self._travel(self._list_route(index)[::-1], num_bytes, partial(self._respond, index))
+            self._send_back(index, num_bytes, self._respond)
         self._serve(machine)
 
     def _respond(self, index: int) -> None:
