@@ -107,7 +107,7 @@ class SimulatedHost(VirtualNode):
         self._nodes = nodes
         self._name = name
         self._processor = physics.processors[name]
-        self._manifests = {model.name: build_manifest(model) for model in physics.site.models}
+        self._manifests = {model.name: nodes.build_manifest(model) for model in physics.site.models}
         self._running: dict[int, Computation] = {}
         self._cancelled: set[int] = set()
         self._worked_at_s = 0.0
@@ -135,7 +135,7 @@ class SimulatedHost(VirtualNode):
         models = HostedModels(list(self._manifests.values()))
         limits = RequestLimits(allowance=scenario.allowance, goals=scenario.device_goals)
         policies = {
-            model.name: RunningPolicy(build_policy(model, degrades=site.degrades))
+            model.name: RunningPolicy(self._nodes.build_policy(model))
             for model in (site.models if tier == "device" else ())
         }
         release = HeldRelease(None, models.in_use, policies, limits=limits)
@@ -147,8 +147,8 @@ class SimulatedHost(VirtualNode):
         processor = self._processor
         speedup = processor.compute_speedup(processor.hardware.cores)
         slowdowns = []
-        for variant, time_factor in VARIANT_TIMES.items():
-            reference_s = time_factor * manifest.full_reference_s
+        for variant in manifest.variants:
+            reference_s = manifest.sum_reference_s(variant, *manifest.whole_segment)
             took_s = fmean(processor.draw_s(reference_s) for _ in range(3))
             slowdowns.append((variant, took_s / speedup / reference_s))
 
@@ -211,13 +211,23 @@ class SimulatedHost(VirtualNode):
         manifest = self._manifests[run.model]
         return manifest.sum_reference_s(run.variant, run.start, run.stop, run.exit)
 
+    def _find_codec_s(self, run: events.Run) -> float:
+        """The time for which a run decodes and encodes."""
+        return 0.0 if run.start else self._physics.site.decode_s
+
+    def _time_decoding(self, run: events.Run, took_s: float) -> Timing:
+        return Timing(took_s, REFERENCE_DECODE_S if took_s else 0.0)
+
+    def _make_result(self, run: events.Run) -> Payload:
+        info = self._manifests[run.model].variants[run.variant]
+        (spec,) = info.cuts[run.stop] if run.exit is None else info.outputs[run.exit]
+        return make_payload(spec)
+
     def _compute(self, rows: tuple[events.Run, ...]) -> None:
         first = rows[0]
         now_s = self._clock.now_s
         cores = self._processor.hardware.cores
-        decode_s = (
-            0.0 if first.start else self._physics.site.decode_s * math.ceil(len(rows) / cores)
-        )
+        decode_s = self._find_codec_s(first) * math.ceil(len(rows) / cores)
         run = self._running[first.worker] = Computation(
             left_s=self._processor.draw_s(self._sum_reference_s(first), len(rows)),
             max_threads=cores if first.is_alone else 1,
@@ -233,17 +243,16 @@ class SimulatedHost(VirtualNode):
         self._cancelled.discard(first.worker)
 
         has_own_core = self._processor.hardware.provider == "cpu" and not first.is_alone
-        if len(rows) == 1 and not error and (has_own_core or not run.has_overlapped):
+        is_timed = len(rows) == 1 and not error and first.start < first.stop
+        if is_timed and (has_own_core or not run.has_overlapped):
             stages = Timing(now_s - started_at_s - decode_s, self._sum_reference_s(first))
-            decoding = Timing(decode_s, REFERENCE_DECODE_S if decode_s else 0.0)
+            decoding = self._time_decoding(first, decode_s)
             estimate = self._estimates[first.model]
             estimate.add(first.variant, stages, decoding, now_s, is_alone=first.is_alone)
 
-        info = self._manifests[first.model].variants[first.variant]
-        (spec,) = info.cuts[first.stop] if first.exit is None else info.outputs[first.exit]
         done = events.Computed(
             request_id=first.request_id,
-            payload=make_payload(spec),
+            payload=self._make_result(first),
             exit=first.exit,
             started_at_s=started_at_s,
             finished_at_s=now_s,
@@ -263,17 +272,27 @@ class SiteNodes:
     With `forced_tier`, the clients demand the full model on that tier, and so get no failover.
     """
 
+    host_class = SimulatedHost
+
     def __init__(self, physics: SitePhysics, forced_tier: int | None = None) -> None:
         self.physics = physics
         self._forced_tier = forced_tier
         self.scenario = load_site_scenario(degrades=physics.site.degrades)
         self.outcomes: list[Outcome] = []
-        self.hosts = {name: SimulatedHost(self, name, "device", "edge") for name in physics.devices}
-        self.hosts["edge"] = SimulatedHost(
-            self, "edge", "edge", "cloud" if physics.site.cloud else ""
-        )
+        make_host = partial(self.host_class, self)
+        self.hosts = {name: make_host(name, "device", "edge") for name in physics.devices}
+        self.hosts["edge"] = make_host("edge", "edge", "cloud" if physics.site.cloud else "")
         if physics.site.cloud:
-            self.hosts["cloud"] = SimulatedHost(self, "cloud", "cloud", "")
+            self.hosts["cloud"] = make_host("cloud", "cloud", "")
+
+    def build_manifest(self, model: ModelSpec) -> Manifest:
+        return build_manifest(model)
+
+    def build_policy(self, model: ModelSpec) -> ModelPolicy:
+        return build_policy(model, degrades=self.physics.site.degrades)
+
+    def make_input(self, index: int) -> Payload:
+        return make_payload(TensorSpec(shape=(self.physics.site.request_bytes,), dtype="uint8"))
 
     def submit(self, index: int) -> None:
         site = self.physics.site
@@ -291,8 +310,7 @@ class SiteNodes:
         if self._forced_tier is not None:
             decision = decide_baseline(build_manifest(request.model), self._forced_tier)
             submit = replace(submit, decision=decision)
-        image = make_payload(TensorSpec(shape=(site.request_bytes,), dtype="uint8"))
-        device.receive("down", b"client", submit, image)
+        device.receive("down", b"client", submit, self.make_input(index))
 
     def deliver(self, sender: str, send: events.Send) -> None:
         if isinstance(send.message, Outcome):

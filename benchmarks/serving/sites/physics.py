@@ -51,11 +51,15 @@ class OneWayLink:
     _arrives_at_s: float = 0.0
 
     def send(self, num_bytes: int, deliver: Callable[[], None]) -> None:
-        sending_s = (WIRE_FACTOR * num_bytes + HEADER_BYTES) / (self.mbit * BYTES_PER_MBIT)
-        self._free_at_s = find_end_s(max(self.clock.now_s, self._free_at_s), sending_s, self.dip)
+        self._free_at_s = self.find_sent_at_s(max(self.clock.now_s, self._free_at_s), num_bytes)
         delay_s = self.delay_s + HANDLING_S + self.jitter_s * self.rng.expovariate(1)
         self._arrives_at_s = max(self._arrives_at_s, self._free_at_s + delay_s)
         self.clock.at(self._arrives_at_s, deliver)
+
+    def find_sent_at_s(self, start_s: float, num_bytes: int) -> float:
+        """When the last byte of a message leaves, if its first leaves at `start_s`."""
+        sending_s = (WIRE_FACTOR * num_bytes + HEADER_BYTES) / (self.mbit * BYTES_PER_MBIT)
+        return find_end_s(start_s, sending_s, self.dip)
 
 
 @dataclass(eq=False)

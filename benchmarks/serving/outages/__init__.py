@@ -1,0 +1,1 @@
+"""Generated outages of a camera that may degrade, with drlctl and with hand-written fallbacks."""

@@ -1,0 +1,78 @@
+"""Tests of the benchmark of outages, on a ladder and a trace that are made up."""
+
+from __future__ import annotations
+
+import gzip
+import json
+import os
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+from benchmarks.serving.outages.ladder import TABLE_CODECS, TABLE_VARIANTS, Ladder, Option
+from benchmarks.serving.outages.physics import OutagePhysics
+from benchmarks.serving.outages.rivals import Fallback, play_fallback
+from benchmarks.serving.outages.situations import MODEL, Situation
+from benchmarks.serving.sites.physics import START_S
+from benchmarks.serving.sites.spec import Hardware, SiteSpec
+from benchmarks.tables import read_table
+
+pytestmark = pytest.mark.slow
+
+LADDER = Ladder(
+    variants=(Option("int8", 0.5, 0.95), Option("student", 0.1, 0.5)),
+    codecs=(Option("jpeg75", 0.02, 0.8, (6000,)),),
+    file_bytes=(18_000,),
+)
+GOOD, WEAK, DOWN = 6e6, 45e3, 0.0
+
+
+def make_camera(*phases_bytes_per_s: float) -> Situation:
+    """Five frames a second with an SLO of 500 ms. Each phase of the uplink lasts 2 s."""
+    site = SiteSpec(
+        rates_per_s=(5.0,),
+        slo_s=0.5,
+        edge=Hardware(0.05 / MODEL.reference_s, cores=2, noise=0.0),
+        device=Hardware(0.6 / MODEL.reference_s, noise=0.0),
+        models=(MODEL,),
+        round_trip_s=0.02,
+        num_cameras=1,
+        degrades=True,
+        duration_s=2.0 * len(phases_bytes_per_s),
+    )
+    return Situation(site, LADDER, tuple(rate for rate in phases_bytes_per_s for _ in range(20)))
+
+
+def test_an_upload_waits_out_an_outage() -> None:
+    """Of 9550 bytes on the wire, 4500 leave before the outage, and the rest after it."""
+    uplink = OutagePhysics(make_camera(WEAK, DOWN, WEAK), seed=0).uplink
+    sent_at_s = uplink.find_sent_at_s(START_S + 1.9, num_bytes=9000) - START_S
+    assert sent_at_s == pytest.approx(4 + 5050 / WEAK, abs=1e-3)
+
+
+def test_only_a_patient_fallback_waits_for_the_exact_prediction() -> None:
+    camera = make_camera(120e3, 120e3)
+    hasty = Fallback("student", timeout_share=0.1)
+    patient = hasty._replace(is_patient=True)
+    assert play_fallback(camera, hasty, seed=0).score().failed_percent == 50
+    assert play_fallback(camera, patient, seed=0).score().failed_percent == 0
+
+
+def test_the_command_prints_a_row_for_each_system(tmp_path: Path) -> None:
+    trace = {"direction": "up", "tech": "LTE", "t": [0, 10, 20, 40], "mbps": [50, 0.01, 50, 50]}
+    (tmp_path / "made-up.jsonl.gz").write_bytes(gzip.compress(json.dumps(trace).encode()))
+    columns = {"bytes": "18000"} | {f"bytes {name}": "8000" for name in TABLE_CODECS}
+    columns |= {f"imagenet {name} agrees": "0.6" for name in (*TABLE_VARIANTS, *TABLE_CODECS)}
+    text = f"{','.join(columns)}\n{','.join(columns.values())}\n"
+    (tmp_path / "images.csv.gz").write_bytes(gzip.compress(text.encode()))
+
+    command = [sys.executable, "-m", "benchmarks.serving.outages", ".", "images.csv.gz"]
+    root = Path(__file__).parents[2]
+    environment = {**os.environ, "PYTHONPATH": str(root)}
+    subprocess.run([*command, "--count", "1"], cwd=tmp_path, env=environment, check=True)
+    (saved,) = tmp_path.glob("runs/benchmarks/*/outages.json")
+    rows = read_table(saved).rows
+    assert [row[0] for row in rows][::4] == ["fallback, tuned once", "drlctl"]
+    assert all(isinstance(row[1], float) and 0 < row[1] < 50 for row in rows)
