@@ -10,7 +10,7 @@ import itertools
 import queue
 import threading
 import time
-from collections.abc import Generator, Iterator
+from collections.abc import Callable, Generator, Iterator
 from contextlib import ExitStack, closing, suppress
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, NamedTuple
@@ -66,6 +66,8 @@ class VideoFrame(NamedTuple):
     """Whether data are missing of it, or of a frame since the last key frame."""
     coded: CodedFrame | None = None
     """The packets from which a server can decode it. `Client.infer` takes the whole frame."""
+    read_at_s: float = 0.0
+    """When it was decoded, by `time.monotonic`."""
 
     @property
     def pixels(self) -> np.ndarray:
@@ -100,7 +102,8 @@ def read_frames(source: str) -> Generator[VideoFrame]:
             is_live, packets = _judge_source(source, container, track, decoder.read_packets())
             for packet in packets:
                 for image, at_s, is_damaged, coded in decoder.decode(packet):
-                    yield VideoFrame(number, at_s, image, is_live, is_damaged, coded)
+                    read_at_s = time.monotonic()
+                    yield VideoFrame(number, at_s, image, is_live, is_damaged, coded, read_at_s)
                     number += 1
             if number and not is_live:
                 decoder.check_complete()
@@ -136,12 +139,17 @@ def _prepare_track(container: InputContainer, name: str) -> av.VideoStream:
 
 
 def follow_frames(
-    source: str, *, is_live: bool | None = None, stopping: threading.Event | None = None
+    source: str,
+    *,
+    is_live: bool | None = None,
+    stopping: threading.Event | None = None,
+    on_lost: Callable[[str], None] | None = None,
 ) -> Generator[VideoFrame]:
     """Every frame of a recording once, or the newest frames of a live source.
 
     If `is_live` is None, it is detected from the source. A live source that is lost is opened
-    again, until the generator is closed or another thread sets `stopping`.
+    again, until the generator is closed or another thread sets `stopping`. If there is an
+    `on_lost`, it gets the reason of each loss and each failed attempt, and nothing is logged.
     Raises like `read_frames`; for a live source, only before its first frame.
     """
     frames = read_frames(source)
@@ -155,7 +163,9 @@ def follow_frames(
 
     first = first._replace(is_live=bool(is_live))
     if is_live:
-        yield from _keep_newest(source, first, frames, stopping or threading.Event())
+        stopping = stopping or threading.Event()
+        rest = _read_and_reconnect(source, frames, stopping, on_lost)
+        yield from _keep_newest(first, rest, stopping)
         return
 
     with closing(frames):
@@ -164,7 +174,7 @@ def follow_frames(
 
 
 def _keep_newest(
-    source: str, first: VideoFrame, rest: Generator[VideoFrame], stopping: threading.Event
+    first: VideoFrame, rest: Generator[VideoFrame], stopping: threading.Event
 ) -> Generator[VideoFrame]:
     """Read in a thread. While the caller is busy, each new frame replaces the one before."""
     newest: queue.Queue[VideoFrame | Exception | None] = queue.Queue(1)
@@ -176,8 +186,8 @@ def _keep_newest(
 
     def keep_reading() -> None:
         try:
-            with closing(_read_and_reconnect(source, rest, stopping)) as frames:
-                for frame in frames:
+            with closing(rest):
+                for frame in rest:
                     replace(frame)
         except Exception as exc:  # noqa: BLE001  # the caller gets it
             replace(exc)
@@ -198,7 +208,10 @@ def _keep_newest(
 
 
 def _read_and_reconnect(
-    source: str, frames: Generator[VideoFrame], stopping: threading.Event
+    source: str,
+    frames: Generator[VideoFrame],
+    stopping: threading.Event,
+    on_lost: Callable[[str], None] | None,
 ) -> Generator[VideoFrame]:
     """Yield the frames after the first, and reconnect whenever the source is lost.
 
@@ -215,16 +228,18 @@ def _read_and_reconnect(
                 for frame in frames:
                     if stopping.is_set():
                         return
-                    if pause_s:
+                    if pause_s and on_lost is None:
                         log_state("the video source is back", details)
-                        pause_s = 0.0
+                    pause_s = 0.0
                     at_s = time.monotonic() - first_s
                     yield frame._replace(number=number, at_s=at_s, is_live=True)
                     number += 1
         except InvalidDataset as exc:
             reason = str(exc)
 
-        if not pause_s:
+        if on_lost is not None:
+            on_lost(reason)
+        elif not pause_s:
             log_state(
                 "the video source is lost; trying again", details | {"reason": reason}, "warning"
             )

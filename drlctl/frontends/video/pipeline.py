@@ -26,6 +26,7 @@ def answer_frames(
     frames_per_s: float | None = None,
     is_live: bool | None = None,
     stopping: threading.Event | None = None,
+    on_lost: Callable[[str], None] | None = None,
 ) -> Generator[AnsweredFrame]:
     """Yield the frames of a source with their results, in order.
 
@@ -37,6 +38,7 @@ def answer_frames(
         frames_per_s: The highest rate of frames to answer. The others are left out.
         is_live: Whether frames may be dropped. None detects it.
         stopping: Ends the frames when another thread sets it. It is only read.
+        on_lost: Gets the reason, in place of the log, whenever a live source cannot be read.
 
     Raises what `read_frames` raises, InvalidInput if the model takes no images, and PeerLost if the
     device is not reached at first.
@@ -48,7 +50,8 @@ def answer_frames(
         return AnsweredFrame(frame, request_result(client, frame.pixels, timed))
 
     ending = threading.Event()
-    frames = _limit_rate(follow_frames(source, is_live=is_live, stopping=ending), frames_per_s)
+    frames = follow_frames(source, is_live=is_live, stopping=ending, on_lost=on_lost)
+    frames = _limit_rate(frames, frames_per_s)
     first = next(frames)
     if first.is_live:
         answers = _LiveSender(answer, ending).run(first, frames, stopping or ending)
