@@ -46,7 +46,7 @@ def test_the_rival_fills_the_bottleneck(name: str, expected_percent: float) -> N
 
 
 def test_the_latency_of_an_idle_site_by_hand() -> None:
-    """1.52 ms up, 0.36752 down, 4 for the round trip, 1 for handling, 1 to decode, 10 to compute."""
+    """1.52 ms up, 0.37 down, 4 for the round trip, 1 for handling, 1 to decode, 10 to compute."""
     site = SiteSpec((1,), 0.1, SMALL_GPU._replace(noise=0), num_cameras=1)
     assert play_rival(site, RivalSettings("edge"), seed=0).latencies_s[0] == pytest.approx(
         0.01788752
