@@ -42,6 +42,7 @@ from drlctl.runtime.inference.providers import BackendConfig
 from drlctl.runtime.messages import TIERS, Outcome, Tier
 from drlctl.runtime.messages.health import Condition
 from drlctl.runtime.node.config import NodeConfig
+from drlctl.runtime.node.lending_port import Sharing
 from drlctl.runtime.node.workers.fork_server import FORK_SERVER
 from drlctl.runtime.node.workers.release_loader import OtherConfiguration
 from drlctl.runtime.training.access import TrainingAccess, list_allowed_names
@@ -49,6 +50,7 @@ from drlctl.runtime.transport.sockets import is_local, parse_port
 from drlctl.site.folder import occupy
 from drlctl.site.follower import Follower, RunningMember
 from drlctl.site.machine import Machine, NodeOptions, leave_site
+from drlctl.site.neighbourhood import make_sharing
 from drlctl.site.site_config import parse_site_config, read_limits
 
 if TYPE_CHECKING:
@@ -58,6 +60,8 @@ if TYPE_CHECKING:
 
 DEVICE_HTTP = "127.0.0.1:8000"
 DEVICE_KEYS = (
+    "neighbours",
+    "neighbour_link",
     "hedge",
     "idle_after_s",
     "max_in_flight",
@@ -196,6 +200,8 @@ class SiteConfigurator:
         self._folder = member.folder
         self._machine = member.machine
         """The machine as it was when the process started."""
+        self._sharing = member.machine, make_sharing(member.folder, member.machine)
+        """The last state of the machine, and the sharing that follows from it."""
         self.config = self.make_config("")
         self.number = 0
         """The number of the release whose configuration the node started with; 0 for none."""
@@ -211,6 +217,18 @@ class SiteConfigurator:
     def upstreams(self) -> tuple[str, ...]:
         """The addresses of the upstream servers."""
         return self._member.machine.upstreams
+
+    @property
+    def sharing(self) -> Sharing | None:
+        """How a device shares with its neighbours now; None if it does not."""
+        machine = self._member.machine
+        if machine is not self._sharing[0]:
+            self._sharing = machine, make_sharing(self._folder, machine)
+        return self._sharing[1]
+
+    def note_lending(self, address: str) -> None:
+        """Take note of the address at which the device listens for its neighbours."""
+        self._member.lending_port = parse_port(address)
 
     @property
     def condition(self) -> Condition:

@@ -42,6 +42,7 @@ from drlctl.policy.model_policy import ModelPolicy, open_policy
 from drlctl.policy.named_policies import NamedPolicy, NamedPolicyProcess, find_allowed
 from drlctl.runtime.artifacts.losses import DEFAULT_ALLOWANCE, Allowance
 from drlctl.runtime.artifacts.manifest import Manifest
+from drlctl.runtime.core.peers.neighbours import MAX_NEIGHBOURS
 from drlctl.runtime.core.policy import OwnDecision
 from drlctl.runtime.core.topology import Topology
 from drlctl.runtime.energy.model import ComputePower
@@ -95,6 +96,7 @@ class RunningPolicy:
         self._named_policy = named_policy
         self._errors: deque[str] = deque(maxlen=NUM_RECENT)
         """For each of the last requests, why the policy failed; empty if it did not."""
+        self._twins: dict[str, RunningPolicy] = {}
 
     @property
     def failure(self) -> str:
@@ -162,6 +164,20 @@ class RunningPolicy:
             self._errors.append("")
         return OwnDecision(decision, reason, time.perf_counter() - started_s)
 
+    def find_twin(self, neighbour: str) -> RunningPolicy | None:
+        """The same policy with a cost model of its own, whose edge can follow this neighbour.
+
+        It is None if the cost model follows no speeds, and for a class or an agent.
+        """
+        if self.fallback.given.speeds is None or isinstance(self._named_policy, NamedPolicyProcess):
+            return None
+        if neighbour not in self._twins:
+            if len(self._twins) >= MAX_NEIGHBOURS:
+                del self._twins[next(iter(self._twins))]
+            heuristic = self._named_policy and self._named_policy.make_twin()
+            self._twins[neighbour] = RunningPolicy(self._policy, self._max_drift, heuristic)
+        return self._twins[neighbour]
+
     def read(self, report: DeviceReport, at_s: float) -> None:
         """Check a report for drift.
 
@@ -184,6 +200,8 @@ class RunningPolicy:
         """Keep an outcome for the named policy, which gets it before its next decision."""
         if self._named_policy is not None:
             self._named_policy.outcomes.append(replace(outcome, request_id=request_id))
+            for twin in self._twins.values():
+                twin.observe(request_id, outcome)
 
     @np.errstate(all="ignore")  # policies check their results
     def _choose(self, observation: Observation) -> tuple[Decision, Reason]:

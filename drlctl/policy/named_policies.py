@@ -101,9 +101,13 @@ class NamedPolicy:
         self._speeds: dict[Tier, TierSpeed] = {}
         self._factors = [1.0] * len(TIERS)
         """For each tier, its present computing time over that with which the policy was built."""
-        self.outcomes: deque[Outcome] = deque()
+        self.outcomes: deque[Outcome] = deque(maxlen=MAX_OUTCOMES)
         """Outcomes that the policy observes before its next decision."""
         self._make(decisions, action_set)
+
+    def make_twin(self) -> NamedPolicy:
+        """A new instance of the same policy, which has followed no speeds yet."""
+        return NamedPolicy(self._target, self._decisions, self._action_set)
 
     @property
     def pinned(self) -> Decision | None:

@@ -27,6 +27,7 @@ from drlctl.runtime.host.logs import log_state
 from drlctl.runtime.keys.keyring import hold_allowed
 from drlctl.runtime.messages import Membership, MembershipQuery, Place
 from drlctl.runtime.messages.health import Condition
+from drlctl.runtime.transport.frames import to_frames
 from drlctl.runtime.transport.ip_version import hosts_for_others
 from drlctl.runtime.transport.sockets import (
     Context,
@@ -50,6 +51,7 @@ from drlctl.site.machine import (
     save_machine,
 )
 from drlctl.site.members import has_members
+from drlctl.site.neighbourhood import find_lending_place
 from drlctl.site.tokens import MAX_HOSTS
 
 AGAIN_S = 2.0
@@ -70,6 +72,8 @@ class RunningMember:
         """The controller's reason, if it has refused the machine."""
         self.disk_fault = ""
         self.is_saved = False
+        self.lending_port = machine.lending_port
+        """The port for neighbours. The node's thread sets it, and the follower's takes it up."""
         self._use(machine)
 
     @property
@@ -101,6 +105,7 @@ class RunningMember:
         membership = self.machine.membership
         if not membership.is_ephemeral:
             self.follow(replace(membership, number=membership.number | 1))
+        self.follow(replace(self.machine.membership, neighbours=None))
         self.refusal = reason
         log_state("the controller refuses this machine", {"reason": reason}, "error")
 
@@ -110,6 +115,11 @@ class RunningMember:
         earlier = tuple(hosts)[:MAX_HOSTS]
         self._use(replace(self.machine, controller_host=host, earlier_hosts=earlier))
         log_state("the controller has another address", {"host": host})
+
+    def keep_lending_port(self) -> None:
+        """Make `lending_port` a part of the machine, which is saved and told to the controller."""
+        if self.lending_port != self.machine.lending_port:
+            self._use(replace(self.machine, lending_port=self.lending_port))
 
     def save(self) -> None:
         """Write what is unsaved, and look at the disk.
@@ -161,6 +171,8 @@ class Follower:
         self._member = member
         self._on_saved = on_saved
         self._is_closing = False
+        self._lending_place = find_lending_place(member.machine)
+        """The place that the controller has last been told."""
         self._dealers: dict[str, Dealer] = {}
         """Host -> connection to the controller. There are several only during a search."""
 
@@ -217,8 +229,17 @@ class Follower:
         membership = exchange(dealer, partial(make_query, self._member.machine), self._calls.take)
         if membership is not None:
             self._member.follow(membership)
+        self._tell_lending_place(dealer)
         if self._may_search:
             self._search(is_connected=dealer.is_open, at_s=time.monotonic())
+
+    def _tell_lending_place(self, dealer: Dealer) -> None:
+        """Repeat a device's query if it has begun or ended to share, or has another address."""
+        self._member.keep_lending_port()
+        machine = self._member.machine
+        place = find_lending_place(machine)
+        if place != self._lending_place and dealer.send(to_frames(make_query(machine))):
+            self._lending_place = place
 
     def _search(self, *, is_connected: bool, at_s: float) -> None:
         """While the controller is lost, try all its hosts for a moment, with growing pauses.
@@ -255,13 +276,13 @@ class Follower:
 
 
 def make_query(machine: Machine) -> MembershipQuery:
-    """The membership query of a running node. A server adds its present address."""
+    """The membership query of a running node. A server, and a device that shares, add a place."""
     membership = machine.membership
     query = MembershipQuery(
         request_id=0, number=membership.number, safeguards=membership.safeguards
     )
     if membership.tier == "device":
-        return query
+        return replace(query, place=find_lending_place(machine))
     exact = machine.options.address or (
         "" if is_wildcard(machine.listen) else parse_host(machine.listen)
     )

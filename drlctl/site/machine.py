@@ -137,6 +137,8 @@ class Machine(msgspec.Struct, frozen=True, kw_only=True):
     membership: Membership
     options: NodeOptions = NodeOptions()
     earlier_hosts: tuple[str, ...] = ()
+    lending_port: int = 0
+    """The port at which a device has last listened for its neighbours; 0 if it never has."""
 
     @property
     def controller_hosts(self) -> list[str]:

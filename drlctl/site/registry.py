@@ -47,6 +47,7 @@ from drlctl.runtime.messages.site import Member
 from drlctl.runtime.storage.files import encode_json, read_file_state
 from drlctl.site.folder import describe_disk
 from drlctl.site.members import MEMBERS_NAME, Members, add_source_host, edit_members, read_members
+from drlctl.site.neighbourhood import Neighbourhood
 from drlctl.site.safeguards import Safeguards, read_safeguards, recover, sign_safeguards
 from drlctl.site.site_config import read_site_config, redact_site_config
 
@@ -400,6 +401,7 @@ class Registry:
             members, machines=[machine for machine in members.machines if machine.tier != "device"]
         )
         """`members` without the devices."""
+        self._neighbourhood = Neighbourhood(members)
         self._by_key = {member.key: member for member in members.everybody}
         self._hosts = members.public_hosts
 
@@ -413,13 +415,15 @@ class Registry:
         hold_allowed(self._folder / "keys", tuple(holders))
 
     def _find_place(self, machine: Member) -> Place | None:
-        """Where others reach a server, by its latest query.
+        """Where others reach a machine, by its latest query.
 
         Without such a query, the saved place stays.
         """
-        if machine.key not in self._followers or machine.tier == "device":
+        if machine.key not in self._followers:
             return machine.place
         _, query, source = self._followers[machine.key]
+        if machine.tier == "device":  # its neighbours are on its side of any NAT
+            return query.place
         if query.place is None or query.is_exact:  # exact: the server's operator has named its host
             return query.place or machine.place
         if source:
@@ -427,13 +431,14 @@ class Registry:
         return Place(port=query.place.port)  # a place without hosts means the controller's host
 
     def _make_membership(self, machine: Member) -> Membership:
-        # A device hears of no other device.
+        # A device hears of no other device, except its neighbours.
         members = self._servers if machine.tier == "device" else self.members
         return replace(
             members.make_membership(
                 machine, self._key, has_direct_route=self._facts.has_direct_route
             ),
             controller_hosts=self._hosts,
+            neighbours=self._neighbourhood.list_neighbours(machine),
             safeguards=self._safeguards if machine.tier in TIERS else None,
         )
 

@@ -105,6 +105,7 @@ def read_limits(site_config: str) -> RequestLimits:
             for tier, cache in caches.items()
         },
         filter_threshold=device.filter.threshold if device.filter else -1,
+        neighbours=scenario.topology.neighbours,
     )
 
 

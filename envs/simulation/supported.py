@@ -35,6 +35,8 @@ def list_event_driven_features(scenario: Scenario) -> tuple[str, ...]:
         features.append("lossy.agreement (cascades)")
     if scenario.workload.soft_slo:
         features.append("workload.soft_slo (late responses)")
+    if scenario.topology.neighbours:
+        features.append("topology.neighbours (devices that compute for each other)")
     if not has_numba():
         features.append("a missing package (numba, of the extra `site`)")
     return tuple(features)

@@ -102,6 +102,8 @@ class Estimator:
     def configure(self, spec: NodeSpec) -> None:
         """Use these settings from now on."""
         self._slowdowns = dict(zip(TIERS[self._tier + 1 :], spec.upstream_slowdowns, strict=False))
+        self._device_slowdown = spec.slowdown / spec.time_factor
+        """On a device, the emulated slowdown of its tier, which its neighbours have too."""
 
     def update(
         self, attempt: Attempt, peer: Peer | None, at_s: float, ahead: WorkAhead = NOTHING_AHEAD
@@ -225,13 +227,20 @@ class Estimator:
             return NO_WORK
         request = attempt.request
         capacity = server.get_capacity(request.hosted.version)
+        plan = attempt.plan
+        emulated_slowdown = self._slowdowns.get(server.tier, 1.0)
+        if up.leads_to_neighbour:
+            rest_s = request.hosted.estimate_rest_on_device_s(plan)
+            plan = replace(plan, reference_s=(0.0, rest_s, 0.0))
+            emulated_slowdown = self._device_slowdown
+
         speed = server.speeds.get(request.hosted.version)
         if speed is not None and server.capacities:
-            work_s = sum(estimate_work(request, attempt.plan, tier, speed))
+            work_s = sum(estimate_work(request, plan, tier, speed))
         else:
-            work_s = attempt.plan.reference_s[tier] * request.scale * server.time_factor
+            work_s = plan.reference_s[tier] * request.scale * server.time_factor
 
-        recent_s = work_s * self._slowdowns.get(server.tier, 1.0) * capacity.slowdown
+        recent_s = work_s * emulated_slowdown * capacity.slowdown
         expected_s = recent_s
         if not recent_s:  # no recent computation has been measured
             expected_s = work_s * (1.0 if speed is None else speed.slowdown)

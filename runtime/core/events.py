@@ -48,6 +48,8 @@ class Received(msgspec.Struct, frozen=True, kw_only=True):
     """From downstream: the name of the connection's authenticated key; empty without keys."""
     lag_s: float | None = None
     """The time for which a request has waited for the event loop; None if that is unknown."""
+    is_from_neighbour: bool = False
+    """Whether it has come to the port at which a device lends its spare capacity."""
 
 
 class Revoked(msgspec.Struct, frozen=True, kw_only=True):
@@ -192,6 +194,14 @@ class Announced(msgspec.Struct, frozen=True, kw_only=True):
     at_s: float
 
 
+class NeighboursNamed(msgspec.Struct, frozen=True, kw_only=True):
+    """These devices are the device's neighbours from now on."""
+
+    addresses: Mapping[str, str]
+    """Name -> the address at which it lends."""
+    at_s: float
+
+
 class ModelCopied(msgspec.Struct, frozen=True, kw_only=True):
     """A model of a release, which the node has fetched and loaded."""
 
@@ -257,6 +267,7 @@ class Tick(msgspec.Struct, frozen=True, kw_only=True):
 Event = (
     Received
     | Revoked
+    | NeighboursNamed
     | FrontendFull
     | Rejected
     | NotUnderstood
@@ -441,6 +452,8 @@ class Connect(msgspec.Struct, frozen=True, kw_only=True):
     """Connect to the edges at these addresses, and disconnect from all others."""
 
     addresses: frozenset[bytes]
+    are_neighbours: bool = False
+    """Whether it concerns the neighbours in place of the edges."""
 
 
 class RestartLinks(msgspec.Struct, frozen=True, kw_only=True):

@@ -6,9 +6,9 @@ features plug in (plugins.py). The owner of the machine, a device (device/machin
 
 `peers` are the upstream nodes. `peers.upstream` is the home edge of a device, or the cloud of an
 edge, and `peers.up` is the connection to it. `peers.further` are a device's other edges in use.
-`peers.active` are all of these, and former edges that still hold requests. `down` keeps track of
-the downstream nodes. In a message from downstream, `event.peer` is the id of the sender's
-connection.
+`peers.active` are all of these, its neighbours, and former edges that still hold requests. `down`
+keeps track of the downstream nodes. In a message from downstream, `event.peer` is the id of the
+sender's connection.
 """
 
 from __future__ import annotations
@@ -32,6 +32,7 @@ from drlctl.runtime.core.peers.table import Peer, Peers
 from drlctl.runtime.core.pipeline import Pipeline
 from drlctl.runtime.core.plugins import EpisodeBegan, Extension, Faulted, Hooks, Notice, RequestHook
 from drlctl.runtime.core.policy import DEFAULT_LIMITS
+from drlctl.runtime.core.queue.scheduler import Scheduler
 from drlctl.runtime.core.reports.other_versions import OtherVersions
 from drlctl.runtime.core.reports.recent_faults import RecentFaults
 from drlctl.runtime.core.reports.state_notes import StateNotes
@@ -48,8 +49,15 @@ class NodeMachine:
     """The parts that every node has. It passes each event to the part that handles it."""
 
     def __init__(
-        self, spec: NodeSpec, models: HostedModels, peers: Peers, downstream: Downstream
+        self,
+        spec: NodeSpec,
+        models: HostedModels,
+        peers: Peers,
+        downstream: Downstream,
+        *,
+        scheduler: Scheduler | None = None,
     ) -> None:
+        """`scheduler`: that of another machine, if the two have one queue."""
         self.spec = spec
         self.throttle_bytes_per_s: int | None = None
         """The bandwidth that the dashboard has set for the uplink.
@@ -72,7 +80,13 @@ class NodeMachine:
         self.is_sick = False
         """Whether the machine has failed its self-test, and computes nothing."""
         self.pipeline = Pipeline(
-            spec, models, peers, downstream.bytes_of, counters=self.counters, out=self.out
+            spec,
+            models,
+            peers,
+            downstream.bytes_of,
+            counters=self.counters,
+            out=self.out,
+            scheduler=scheduler,
         )
         self.scheduler = self.pipeline.scheduler
         self.memory_bytes = 0
@@ -217,7 +231,7 @@ class NodeMachine:
     # ------------------------------------------------------------ peers
 
     def _handle_from_peer(self, event: Received) -> None:
-        peer = self.peers.by_name.get(event.peer)
+        peer = self.peers.get_known(event.peer)
         if peer is None or peer not in self.peers.active:
             # A known edge that is not in use may send messages too.
             self.counters["unexpected"] += 1 if peer is None else 0
@@ -252,13 +266,13 @@ class NodeMachine:
         if event.change == "closed":
             self._other_versions.forget(event.peer.decode(errors="replace"))
         self.notify(event)
-        peer = self.peers.by_name.get(event.peer)
+        peer = self.peers.get_known(event.peer)
         if peer is not None and peer in self.peers.active:
             peer.connection.note_change(event)
             if not peer.connection.is_reachable:
-                self._on_unreachable(peer, event.at_s)
+                self.give_up(peer, event.at_s)
 
-    def _on_unreachable(self, peer: Peer, at_s: float) -> None:
+    def give_up(self, peer: Peer, at_s: float) -> None:
         """Stop waiting for a lost peer, and fail the attempts that it has."""
         peer.connection.forget_transfers()
         if peer is not self.peers.upstream:  # for that one, the start of an episode keeps waiting
@@ -316,7 +330,7 @@ class NodeMachine:
         for peer in self.peers.active:
             self.out += peer.connection.tick(tick.at_s)
             if not peer.connection.heartbeat.is_reachable:
-                self._on_unreachable(peer, tick.at_s)
+                self.give_up(peer, tick.at_s)
             elif not peer.attempts:
                 self.out += peer.connection.release()
             self.out += peer.connection.take_notes()

@@ -146,6 +146,12 @@ class HostedModel:
             )
         return plan
 
+    def estimate_rest_on_device_s(self, plan: Plan) -> float:
+        """The reference time of a device for the stages that a plan offloads."""
+        end = self.manifest.end(plan.decision)
+        whole = self.plan(replace(plan.decision, cuts=(end, end)))
+        return whole.reference_s[DEVICE] - plan.reference_s[DEVICE]
+
     @cached_property
     def manifest_payload(self) -> Payload:
         """The manifest as JSON in one uint8 tensor, as clients get it."""

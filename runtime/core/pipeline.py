@@ -59,8 +59,10 @@ class Pipeline:
         *,
         counters: Counter[str],
         out: list[Instruction],
+        scheduler: Scheduler | None = None,
     ) -> None:
-        self.scheduler = Scheduler(spec, models, out)
+        """`scheduler`: that of another pipeline, which then starts and ends the jobs of both."""
+        self.scheduler = scheduler or Scheduler(spec, models, out)
         self.estimator = Estimator(spec, self.scheduler, bytes_of)
         self.hooks = Hooks()
         self.on_send: Callable[[Attempt, Send], None] | None = None
@@ -407,7 +409,7 @@ class Pipeline:
 
     def refuse(self, attempt: Attempt, why: Refusal, at_s: float) -> None:
         """End an attempt that admission control refuses."""
-        self._counters[f"refused_{why.reason}"] += 1
+        self._counters[f"refused_{why.reason}"] += 0 if attempt.request.is_lent else 1
         if why.reason == "wait" and not attempt.request.is_late:
             self.scheduler.capacities.count_shed(at_s)
         self.end(attempt, Failed(why.status, f"{self._spec.tier}: {why.message}"), at_s)

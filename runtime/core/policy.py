@@ -69,6 +69,8 @@ class RequestLimits(msgspec.Struct, frozen=True, omit_defaults=True):
 
     A filter with a laxer setting skips no frames.
     """
+    neighbours: tuple[str, ...] = ()
+    """The patterns of the devices that may share. The controller applies them to memberships."""
 
     def find_max_similarity(self, tenant: str) -> float:
         """The privacy limit for a tenant's requests."""
@@ -170,6 +172,12 @@ class DevicePolicy(Protocol):
 
     def decide(self, observation: Observation) -> OwnDecision:
         """Decide one request. Raises nothing."""
+
+    def find_twin(self, neighbour: str) -> DevicePolicy | None:
+        """The same policy with a cost model of its own, whose edge can follow this neighbour.
+
+        It is None if the policy has no such cost model, or runs in another process.
+        """
 
     def read(self, report: DeviceReport, at_s: float) -> None:
         """Take in the speeds in a report, and compare its requests with their predictions."""

@@ -84,6 +84,8 @@ class Request(msgspec.Struct, eq=False, kw_only=True):
     """The timeout. It equals `due_at_s` if the deadline is hard."""
     is_late: bool = False
     """Whether it cannot meet its SLO any more, and so gives way to all other work."""
+    is_lent: bool = False
+    """Whether a device computes it for a neighbour. It is then late work too (device/lender.py)."""
     keeps_place: bool = False
     """Whether requests with earlier deadlines may not overtake it in a queue."""
 
@@ -159,6 +161,8 @@ class Attempt(msgspec.Struct, eq=False):
 
     sent_at_s: float = 0.0
     sent_to: str = ""
+    is_on_neighbour: bool = False
+    """Whether `sent_to` is another device."""
     sent_bytes: int = 0
     sending_joules: float = 0.0
     """On a device: the marginal radio energy of sending it (runtime/energy/radio.py)."""

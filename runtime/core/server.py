@@ -53,6 +53,8 @@ class ServerMachine:
     def __init__(self, node: NodeMachine, *, has_controller: bool = False) -> None:
         self.node = node
         self._has_controller = has_controller
+        self._role = node.spec.tier
+        """The tier whose stages of a decision it computes."""
         self._requests = cast(dict[int, ServerRequest], node.pipeline.requests)
 
     def handle(self, event: Event) -> list[Instruction]:
@@ -240,11 +242,10 @@ class ServerMachine:
         partition point, in the decision's codec.
         """
         decision = work.decision
-        start, _ = manifest.get_stage_range(decision, self.node.spec.tier)
+        start, _ = manifest.get_stage_range(decision, self._role)
         if work.stage != start or start >= manifest.end(decision):
             raise InvalidInput(
-                f"cuts {decision.cuts} do not give the {self.node.spec.tier} work at stage"
-                f" {work.stage}"
+                f"cuts {decision.cuts} do not give the {self._role} work at stage {work.stage}"
             )
         if not is_encoded(payload, decision, manifest):
             raise InvalidInput(
@@ -283,7 +284,7 @@ class ServerMachine:
         node.pipeline.finish(request, computed, at_s)
         if isinstance(end, Failed):
             node.counters[f"failed_{end.status}"] += 1
-            receipt = node.make_receipt(request.sender, request.member, at_s)
+            receipt = self._make_receipt(request.sender, request.member, at_s)
             failure = _make_failure(work, end, receipt)
             node.out.append(node.down.send_control(request.sender, failure, request.request_id))
             return
@@ -299,16 +300,19 @@ class ServerMachine:
             spans=_list_spans(attempt, at_s),
             reused=end.reused,
             reused_at=end.reused_at,
-            receipt=node.make_receipt(request.sender, request.member, at_s),
+            receipt=self._make_receipt(request.sender, request.member, at_s),
         )
         node.out.append(
             node.down.send_payload(request.sender, request.request_id, result, end.outputs)
         )
 
+    def _make_receipt(self, peer: bytes, member: str, at_s: float) -> Receipt | None:
+        return self.node.make_receipt(peer, member, at_s)
+
     def _refuse(self, request_id: int, event: Received, work: Work, failed: Failed) -> None:
         """Send a Failure for work that was not accepted."""
         node = self.node
-        receipt = node.make_receipt(event.peer, event.member, event.at_s)
+        receipt = self._make_receipt(event.peer, event.member, event.at_s)
         failure = _make_failure(work, failed, receipt)
         node.out.append(node.down.send_control(event.peer, failure, request_id))
 

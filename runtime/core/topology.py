@@ -44,6 +44,7 @@ UNPROFILED_TIER_KEYS = (
 )
 UNPROFILED_KEYS = (
     *("num_devices", "num_edges", "devices", "edges", "cloud_uplink", "routing"),
+    *("neighbours", "neighbour_link"),
     *("stretch", "peer_timeout_s", "idle_after_s", "hedge"),
 )
 """The keys of a tier (above) and of a topology that do not change a profile.
@@ -68,6 +69,9 @@ MOST_EDGES = 16
 
 With the cloud, they must fit in a device's table of peers, which has MAX_EDGES entries.
 """
+MOST_PATTERNS = 256
+"""The most entries of `neighbours`. Each device gets them in one message, with the other limits."""
+NamePattern = Annotated[str, msgspec.Meta(pattern=r"\A[0-9A-Za-z*][0-9A-Za-z*._-]{0,69}\Z")]
 NODE_NAME = re.compile(r"[a-z][a-z0-9_-]{0,31}")
 
 
@@ -290,6 +294,13 @@ class Topology(Config, kw_only=True, dict=True):
     With `home` a device keeps one edge until that is lost.
     The others use all edges.
     """
+    neighbours: Annotated[tuple[NamePattern, ...], msgspec.Meta(max_length=MOST_PATTERNS)] = ()
+    """Names of the devices that lend each other their spare capacity. `*` stands for any text.
+
+    They see each other's inputs. Default: no device shares.
+    """
+    neighbour_link: LinkConfig = LinkConfig(emulated=False)
+    """Link from each of those devices to the others."""
     stretch: Annotated[float, msgspec.Meta(ge=1)] = 1.0
     """Factor by which all times of the scenario are longer than in the system that it describes.
 
@@ -500,7 +511,8 @@ class Topology(Config, kw_only=True, dict=True):
             for kind in ("uplink", "wan")
         }
         usual = {"uplink": self.uplink, "wan": self.wan, "cloud_uplink": self.cloud_uplink}
-        links = usual | of_devices | of_edges
+        of_neighbours = {"neighbour_link": self.neighbour_link} if self.neighbours else {}
+        links = usual | of_devices | of_edges | of_neighbours
         return {key: link for key, link in links.items() if link is not None}
 
     def map_links(self, change: Callable[[str, LinkConfig], LinkConfig]) -> Topology:
@@ -516,9 +528,11 @@ class Topology(Config, kw_only=True, dict=True):
                 if (link := getattr(holder, kind)) is not None
             }
 
+        between = change("uplink", self.neighbour_link) if self.neighbours else self.neighbour_link
         return replace(
             self,
             **change_links(self, "uplink", "wan"),
+            neighbour_link=between,
             cloud_uplink=self.cloud_uplink and change("uplink", self.cloud_uplink),
             devices={
                 name: replace(group, **change_links(group, "uplink"))
@@ -539,6 +553,7 @@ class Topology(Config, kw_only=True, dict=True):
             devices={},
             edges={},
             cloud_uplink=None,
+            neighbours=(),
             routing="price",
         )
 

@@ -488,7 +488,7 @@ class Outcome(Tagged, kw_only=True):
     It is empty if the version stays the same.
     """
     route: str = ""
-    """The edge to which `decision` sent the request; empty for none."""
+    """The edge or the neighbour to which `decision` sent the request; empty for none."""
     next_deadline_s: NotNegative = 0.0
     """The site's deadline for the client's next requests that name none; 0 if there is no site."""
     next_timeout_s: NotNegative = 0.0
@@ -501,6 +501,13 @@ class Outcome(Tagged, kw_only=True):
     """
     awaits_confirmation: bool = False
     """Whether the device waits for the client's own latency before it counts the request."""
+    is_on_neighbour: bool = False
+    """Whether `route` is another device. It then has the edge's stages and times."""
+
+    @property
+    def second_place(self) -> str:
+        """The word for the machine that has the stages between the two partition points."""
+        return "neighbour" if self.is_on_neighbour else "edge"
 
     def extend_to(self, latency_s: float) -> Outcome:
         """The outcome as its client sees it after this time, which may make a response late."""

@@ -62,7 +62,7 @@ class MembershipQuery(Tagged, kw_only=True):
 
     request_id: int
     place: Place | None = None
-    """For a server: the hosts and the port at which it can be reached."""
+    """For a server, and a device that shares: the hosts and the port at which it is reached."""
     is_exact: bool = False
     """Whether the server's operator has named its host.
 
@@ -86,6 +86,14 @@ class ServerPlace(msgspec.Struct, frozen=True, kw_only=True):
     place: Place
 
 
+class Neighbour(msgspec.Struct, frozen=True, kw_only=True):
+    """A device with which another one shares its spare capacity."""
+
+    name: Name
+    key: PublicKey
+    place: Place
+
+
 class Member(msgspec.Struct, kw_only=True):
     """A machine or a person that has joined."""
 
@@ -93,7 +101,7 @@ class Member(msgspec.Struct, kw_only=True):
     key: str
     tier: MemberKind
     place: Place | None = None
-    """For a server that has started: the hosts and the port at which it can be reached."""
+    """The place in its last MembershipQuery."""
     token: str = ""
     """The id of the token with which it joined."""
     is_ephemeral: bool = False
@@ -119,6 +127,8 @@ class Membership(Tagged, kw_only=True):
     is_ephemeral: bool = False
     """Whether the machine should leave the site when it stops."""
     safeguards: SignedSafeguards | None = None
+    neighbours: tuple[Neighbour, ...] | None = None
+    """For a device that the owner lets share, those with which it does; None for any other."""
 
 
 class DeviceCall(Tagged, kw_only=True):

@@ -10,6 +10,7 @@ from msgspec.structs import replace
 
 from drlctl.runtime.artifacts.store import ArtifactStore
 from drlctl.runtime.config.parsing import FilePath, locate_files
+from drlctl.runtime.core.peers.neighbours import list_nearest, select_sharing
 from drlctl.runtime.core.policy import DEFAULT_LIMITS, RequestLimits
 from drlctl.runtime.core.topology import TierConfig, Topology, make_node_name
 from drlctl.runtime.errors import InvalidConfig
@@ -64,6 +65,11 @@ class NodeConfig(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_field
     """
     edges_in_keyring: bool = False
     """Device only: also use the edges whose addresses are in its keyring."""
+    neighbours: dict[str, str] = {}
+    """The devices that share with this one, and itself: name -> the address at which it lends.
+
+    It is for devices of one host without a site. A site's come with their memberships.
+    """
     announce: bool = False
     """Edge only: announce it on the local network."""
     controller: str = ""
@@ -235,7 +241,17 @@ def make_node_configs(device: NodeConfig, num_devices: int) -> list[NodeConfig]:
     else:
         names = tuple(make_node_name("device", index) for index in range(num_devices))
 
+    sharing = set(select_sharing(names, topology.neighbours))
     for index, name in enumerate(names):
         home, *others = topology.list_servers(name, index)
-        configs.append(replace(device, name=name, upstream=home, other_edges=tuple(others)))
+        shared = (name, *list_nearest(name, sharing)) if name in sharing else ()
+        configs.append(
+            replace(
+                device,
+                name=name,
+                upstream=home,
+                other_edges=tuple(others),
+                neighbours={each: each for each in shared},
+            )
+        )
     return configs

@@ -90,6 +90,9 @@ class EmulatedLinks:
         self.is_used = any(link is not None for link in (self.up, *self._to_servers.values()))
         """Whether any link of the node is emulated. If none is, the caller may skip all methods."""
         self._throttled: EmulatedLink | None = None
+        self._neighbours: frozenset[bytes] = frozenset()
+        self._to_neighbours = self._get_neighbour_link(known)
+        self.is_used |= self._to_neighbours is not None
         self._downstream: dict[bytes, _Downstream] = {}
         self._episode = (0, 0.0)
         """Seed and time zero of the latest episode."""
@@ -127,6 +130,24 @@ class EmulatedLinks:
             )
         return known.get(link.name)
 
+    def _get_neighbour_link(self, known: dict[str, EmulatedLink]) -> EmulatedLink | None:
+        """A device's one link to all its neighbours; None if it is real, or nobody shares."""
+        topology = self._config.topology
+        link = topology.neighbour_link
+        if self._config.tier != "device" or not (topology.neighbours and link.emulated):
+            return None
+        check_rate(link.down_rate)
+        return self._get_outward_link(NamedLink(f"neighbours:{self._config.name}", link), known)
+
+    def use_neighbours(self, addresses: Iterable[bytes]) -> None:
+        """Let the messages to these peers take the link between neighbours."""
+        self._neighbours = frozenset(addresses)
+
+    def _find_upward_link(self, peer: bytes) -> EmulatedLink | None:
+        if peer in self._neighbours:
+            return self._to_neighbours
+        return self._throttled or self._to_servers.get(peer, self.up)
+
     def throttle(self, bytes_per_s: int | None) -> None:
         """Replace a device's upstream links, even real ones, by one of this bandwidth.
 
@@ -159,7 +180,9 @@ class EmulatedLinks:
         sender = message.sender if isinstance(message, Ping) else None
         # A new node gets the usual link. A ping that names its sender may replace that by the
         # sender's own link.
-        if event.peer not in self._downstream or sender is not None:
+        if event.is_from_neighbour:
+            self._connect(event, "uplink", self._config.topology.neighbour_link)
+        elif event.peer not in self._downstream or sender is not None:
             kind = self._find_link_kind(sender)
             if kind is not None:
                 self._connect(event, kind, self._find_link_config(sender or "", kind))
@@ -222,7 +245,7 @@ class EmulatedLinks:
                 + self._overheads_s[downstream.kind]
             )
 
-        link = self._throttled or self._to_servers.get(send.peer, self.up)
+        link = self._find_upward_link(send.peer)
         if (
             link is None
             or send.target == "controller"
@@ -242,6 +265,7 @@ class EmulatedLinks:
         downstream = self._downstream.get(start.downstream)
         for link in {
             self.up,
+            self._to_neighbours,
             *self._to_servers.values(),
             downstream.link if downstream is not None else None,
         }:
@@ -256,7 +280,7 @@ class EmulatedLinks:
         """
         events = []
         for peer in peers:
-            link = self._throttled or self._to_servers.get(peer.name, self.up)
+            link = self._find_upward_link(peer.name)
             is_due = peer.connection.next_tick_at_s <= at_s
             if (
                 link is not None

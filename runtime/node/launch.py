@@ -69,6 +69,9 @@ class RunningNodes:
         """
         other_edges = tuple(self.addresses.get(edge, edge) for edge in config.other_edges)
         config = replace(config, upstream=self.addresses.get(upstream, ""), other_edges=other_edges)
+        # Neighbours must know each other's addresses before any of them has started.
+        sockets = {name: f"ipc://{self.directory / name}.ipc" for name in config.neighbours}
+        config = replace(config, neighbours=sockets)
         self.add(config, launch_node(config, self.directory, self._entry), upstream)
 
     def add(self, config: NodeConfig, process: Process, upstream: str) -> None:

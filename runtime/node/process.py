@@ -47,7 +47,7 @@ from drlctl.runtime.core.peers.cloud_choice import CloudChoice
 from drlctl.runtime.core.peers.connection import Connection
 from drlctl.runtime.core.permissions import Permissions
 from drlctl.runtime.core.policy import Fallback, PolicyStore
-from drlctl.runtime.errors import DrlctlError, InvalidImage, PeerLost, SystemFailure
+from drlctl.runtime.errors import DrlctlError, InvalidConfig, InvalidImage, PeerLost, SystemFailure
 from drlctl.runtime.host.event_loop import make_event_loop
 from drlctl.runtime.host.job_thread import JobThread
 from drlctl.runtime.host.limits import read_peak_memory_bytes
@@ -63,6 +63,7 @@ from drlctl.runtime.node.build import build_machine, configure_machine
 from drlctl.runtime.node.config import NodeConfig, load_node_config
 from drlctl.runtime.node.dependencies import build_dependencies, make_edge_trust
 from drlctl.runtime.node.emulation import EmulatedLinks
+from drlctl.runtime.node.lending_port import Sharing, read_sharing
 from drlctl.runtime.node.sockets import NodeSockets
 from drlctl.runtime.node.workers.channel import EngineStatus, Poll, StartSlots
 from drlctl.runtime.node.workers.compute_worker import DelayLine
@@ -177,6 +178,7 @@ class NodeLoop:
         """Addresses of the edges that `_browser` has discovered on the local network."""
         self._in_keyring: tuple[str, ...] = ()
         """Addresses of the edges that the keyring lists."""
+        self._sharing: Sharing | None = None
         self._stop_at_s = math.inf
         """The latest time of the exit; infinite until the node begins to stop."""
         self._num_stops = 0
@@ -282,6 +284,7 @@ class NodeLoop:
 
         self._links = EmulatedLinks(config)
         self._links.throttle(self.machine.node.throttle_bytes_per_s)
+        self._links.use_neighbours(self.machine.node.peers.neighbours)
         self._delays.flush()  # or later messages could overtake those on the former links
 
         if not (config.discover or config.announce):
@@ -401,6 +404,27 @@ class NodeLoop:
             self._handle(event)
         if self._config.tier == "edge":
             self._follow_clouds(self._configurator.upstreams, at_s)
+
+    def _follow_sharing(self, at_s: float) -> None:
+        """Open or close a device's port for neighbours, and tell the state machine who they are."""
+        configurator = self._configurator
+        sharing = read_sharing(self._config) if configurator is None else configurator.sharing
+        if sharing == self._sharing:
+            return
+
+        self._sharing = sharing
+        try:
+            if former := self._sockets.share(sharing):
+                self._loop.run_in_executor(None, former.close)
+        except InvalidConfig as exc:
+            log_state("the device cannot lend", {"reason": str(exc)}, "error")
+        if configurator is not None and self._sockets.lending is not None:
+            configurator.note_lending(self._sockets.lending.router.address)
+
+        addresses = {one.name: one.addresses[0] for one in sharing.neighbours} if sharing else {}
+        self._handle(events.NeighboursNamed(addresses=addresses, at_s=at_s))
+        self._links.use_neighbours(self.machine.node.peers.neighbours)
+        log_state("the device has other neighbours", {"names": ", ".join(addresses) or "none"})
 
     def _follow_clouds(self, addresses: tuple[str, ...], at_s: float) -> None:
         """Connect an edge to one of these clouds. It keeps serving if it gets or loses all."""
@@ -749,6 +773,7 @@ class NodeLoop:
         # First, so that it confirms no membership that is yet to be followed.
         condition = self._read_condition()
         self._follow_membership(at_s)
+        self._follow_sharing(at_s)
         self._drop_revoked(at_s)
         self._releases.tick(at_s)
         if self._browser is not None:

@@ -4,7 +4,8 @@ They turn arriving messages into events, and perform Send and Connect.
 
 Clients and downstream nodes connect to one listening ZeroMQ socket, the router. Their messages have
 the source "down". The node has a dealer socket for each upstream peer ("up") and each controller. A
-dealer's monitor tells when its connection opens or closes.
+dealer's monitor tells when its connection opens or closes. A device that shares has a second
+router for its neighbours (lending_port.py), and a dealer for each of them.
 """
 
 from __future__ import annotations
@@ -39,6 +40,7 @@ from drlctl.runtime.messages import (
     Submit,
     Work,
 )
+from drlctl.runtime.node.lending_port import LendingPort, Sharing
 from drlctl.runtime.transport.codecs.raw import Frame
 from drlctl.runtime.transport.compatibility import NOTICE
 from drlctl.runtime.transport.frames import seal, to_frames, unseal
@@ -86,10 +88,35 @@ class NodeSockets:
         """The outgoing connections by their endpoints: each dealer socket, and its monitor."""
         self._addresses: set[str] = set()
         self._controller_look_at_s = 0.0
+        self._neighbours: frozenset[bytes] = frozenset()
+        self.lending: LendingPort | None = None
+        """The socket for a device's neighbours; None unless the device shares."""
+        self._formerly_lent_bytes = 0.0
 
     def count_traffic(self, exempt: str) -> int:
-        """The bytes exchanged so far with all addresses that it connects to, except `exempt`."""
-        return round(sum(map(traffic_bytes.__getitem__, self._addresses - {exempt})))
+        """The bytes exchanged so far with neighbours, and with all addresses except `exempt`."""
+        lent_bytes = self._formerly_lent_bytes + (self.lending.num_bytes if self.lending else 0.0)
+        return round(lent_bytes + sum(map(traffic_bytes.__getitem__, self._addresses - {exempt})))
+
+    def share(self, sharing: Sharing | None) -> LendingPort | None:
+        """Admit these neighbours from now on, or with None stop listening for any.
+
+        Returns the port that has thereby been given up, for the caller to close. Raises
+        InvalidConfig.
+        """
+        port = self.lending
+        if sharing is None and port is not None:
+            self.poller.remove(port.router)
+            self._formerly_lent_bytes += port.num_bytes
+            self.lending = None
+            return port
+
+        if sharing is not None and port is None:
+            self.lending = LendingPort(sharing)
+            self.poller.add(self.lending.router)
+        elif sharing is not None and port is not None:
+            port.admit(sharing.neighbours)
+        return None
 
     def add(self, source: Source, address: bytes, instead: str = "") -> None:
         """Connect to a peer or a controller.
@@ -135,24 +162,31 @@ class NodeSockets:
         dealer.close()
 
     def connect(self, connect: Connect) -> None:
-        """Connect to exactly these upstream peers, and close the connections to others.
+        """Connect to exactly these edges or neighbours, and close the connections to others.
 
-        An edge without a valid address never answers.
+        One without a valid address never answers.
         """
         known = {address for source, address in self._dealers if source == "up"}
+        if connect.are_neighbours:
+            known &= self._neighbours
+            self._neighbours = connect.addresses
+        else:
+            known -= self._neighbours
         for address in known - connect.addresses:
             self._remove("up", address)
         for address in connect.addresses - known:
             try:
                 self.add("up", address)
             except InvalidConfig as exc:
-                log.warning("cannot connect to an edge: %s", exc)
+                log.warning("cannot connect to an edge or a neighbour: %s", exc)
 
     def close(self) -> None:
         """Close all sockets."""
         for source, address in list(self._dealers):
             self._remove(source, address)
         self.router.close()
+        if self.lending is not None:
+            self.lending.close()
 
     def send(self, send: Send) -> bool:
         """Send a message. Returns whether a socket has accepted it."""
@@ -163,6 +197,8 @@ class NodeSockets:
             log.error("cannot encode %s: %s", type(send.message).__name__, exc)
             return False
         if send.target == "down":
+            if self.lending is not None and self.lending.has_peer(send.peer):
+                return self.lending.send(send.peer, frames)
             return self.router.send(send.peer, frames)
         dealer = self._dealers.get((send.target, send.peer))
         expects_reply = type(send.message) in ANSWERED_AT_ONCE
@@ -176,6 +212,9 @@ class NodeSockets:
         if endpoint is self.router:
             received = self.router.recv()
             return [] if received is None else [self._make_event("down", *received)]
+        if self.lending is not None and endpoint is self.lending.router:
+            event = self.lending.read()
+            return [] if event is None else [event]
         if endpoint not in self._by_endpoint:  # an earlier event has closed it
             return []
 

@@ -333,6 +333,7 @@ class SiteNodes:
             payload=send.payload,
             num_bytes=num_bytes,
             at_s=0.0,
+            is_from_neighbour=send.target == "up" and send.peer.decode() in self.physics.devices,
         )
         receiver = send.peer.decode()
         self.physics.send(sender, receiver, num_bytes, partial(self.hosts[receiver].handle, event))

@@ -8,7 +8,7 @@ the virtual clock, as later events. A `Tick` is the machine's timer.
 from __future__ import annotations
 
 from abc import ABC, abstractmethod
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 
 import numpy as np
 from msgspec.structs import replace
@@ -47,6 +47,11 @@ class VirtualNode(ABC):
         # The time of the scheduled Tick that counts; infinite if there is none.
         self._tick_s = np.inf
 
+    def use_neighbours(self, names: Iterable[str]) -> None:
+        """Let a device share with these others. Their names are their addresses."""
+        addresses = {name: name for name in names}
+        self.handle(events.NeighboursNamed(addresses=addresses, at_s=self._clock.now_s))
+
     def receive(
         self,
         source: Source,
@@ -64,6 +69,7 @@ class VirtualNode(ABC):
                 num_bytes=num_bytes,
                 at_s=self._clock.now_s,
                 peer=peer,
+                is_from_neighbour=source == "down" and peer in self.machine.node.peers.neighbours,
             )
         )
 
@@ -119,6 +125,8 @@ class SimulatedNode(VirtualNode):
         """
         self.first_step = 0
         """Where it starts in the profile's speed trace."""
+        self.neighbours: tuple[str, ...] = ()
+        """The devices with which it shares once it has begun."""
         self._worker = worker
         self._inspector = inspector
         self._running: dict[int, Computed | ComputedBatch] = {}
@@ -128,6 +136,9 @@ class SimulatedNode(VirtualNode):
     def begin(self, memory_bytes: int) -> None:
         """Start the node."""
         self._tick_s = np.inf
+        if self.neighbours:
+            self.links.use_neighbours(map(str.encode, self.neighbours))
+            self.use_neighbours(self.neighbours)
         self.handle(Tick(at_s=self._clock.now_s, memory_bytes=memory_bytes))
 
     def handle(self, event: Event) -> None:
@@ -200,6 +211,8 @@ class SimulatedNode(VirtualNode):
         receiver = self.receivers.get((send.target, send.peer))
         if receiver is not None:
             node, source, peer = receiver
+            if node.neighbours and not node.machine.node.peers.neighbours and self.neighbours:
+                return  # that neighbour has not begun, so there is no connection yet
             at_s = self.links.schedule_arrival_s(send, self._clock.now_s)
             self._clock.at(
                 at_s, node.receive, source, peer, send.message, send.payload, send.num_bytes

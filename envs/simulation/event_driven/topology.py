@@ -36,14 +36,17 @@ def build_simulated_nodes(
             constants.get_worker(config),
             SimulatedInspector(constants, tier, seed),
         )
+        nodes[config.name].neighbours = tuple(
+            name for name in config.neighbours if name != config.name
+        )
 
     for name, node in nodes.items():
-        for peer in node.machine.node.peers.by_name.values():
-            other = nodes[peer.name.decode()]
+        for address in (*node.machine.node.peers.by_name, *map(str.encode, node.neighbours)):
+            other = nodes[address.decode()]
             # (Direction, addressee) of a message -> the node that gets it, and the direction and
             # sender that this node sees.
-            node.receivers["up", peer.name] = (other, "down", name.encode())
-            other.receivers["down", name.encode()] = (node, "up", peer.name)
+            node.receivers["up", address] = (other, "down", name.encode())
+            other.receivers["down", name.encode()] = (node, "up", address)
     return nodes
 
 

@@ -206,7 +206,10 @@ class Worker:
             result = self._payloads.make(simulated_input, run.variant, run.stop, run.codec)
         else:
             decision = simulated_input.decision
-            if self._tier == "device":  # which may compute a backup in place of the decision
+            # A device may compute a backup in place of the decision. A neighbour's input is encoded
+            # or has passed stages, if it differs from the original at all.
+            is_original = run.payload.codec == IDENTITY and not run.start
+            if self._tier == "device" and is_original:
                 decision = Decision(
                     model=run.model, variant=run.variant, cuts=(run.stop, run.stop), exit=cost.exit
                 )

@@ -6,6 +6,8 @@ invalid.
 
 from __future__ import annotations
 
+from msgspec.structs import replace
+
 from drlctl.runtime.core.device.cascade import CascadeThresholds
 from drlctl.runtime.core.device.degradation import LossLimiter
 from drlctl.runtime.core.device.failover import decide_device_only
@@ -13,7 +15,7 @@ from drlctl.runtime.core.device.request import DeviceRequest, check_decision
 from drlctl.runtime.core.machine import NodeMachine
 from drlctl.runtime.core.policy import DevicePolicy, Fallback
 from drlctl.runtime.errors import InvalidInput
-from drlctl.runtime.messages import Decision, Observation, Reason
+from drlctl.runtime.messages import Decision, NodeTelemetry, Observation, Reason
 
 COUNTERS = {"late_decision": "decision_timeouts", "bad_decision": "bad_decisions"}
 """Name of the counter for each fallback reason whose counter is not named like the reason."""
@@ -46,8 +48,9 @@ class Decider:
         if policy is None:
             return self._fall_back(request, "no_policy")
 
+        policy, speeds, observation = self._fit_to_route(policy, observation)
         self._restrict(policy, request)
-        policy.fallback.follow(self._node.speeds)
+        policy.fallback.follow(speeds)
         decision, reason, request.deciding_s = policy.decide(observation)
         if reason != "policy":
             self._node.counters[COUNTERS.get(reason, reason)] += 1
@@ -63,6 +66,24 @@ class Decider:
         request.reason = reason
         request.decided_by = "fallback" if used_fallback else "policy"
         return decision
+
+    def _fit_to_route(
+        self, policy: DevicePolicy, observation: Observation
+    ) -> tuple[DevicePolicy, tuple[NodeTelemetry, ...], Observation]:
+        """The policy that decides on the observed route, the speeds that it needs, and its view.
+
+        An observation describes a neighbour as an edge that is slower by one factor. That is
+        coarse, because int8 halves the time of a device and gains nothing on a GPU. So the policy's
+        twin decides if it has one, with the neighbour's own time for each variant.
+        """
+        speeds = self._node.speeds
+        for peer in self._node.peers.neighbours.values():
+            if peer.label == observation.route and (twin := policy.find_twin(peer.label)):
+                neighbour = peer.connection.last_telemetry[0]
+                device, edge, cloud = observation.nodes
+                nodes = device, replace(edge, time_factor=neighbour.time_factor), cloud
+                return twin, (speeds[0], neighbour), replace(observation, nodes=nodes)
+        return policy, speeds, observation
 
     def accept(self, request: DeviceRequest, decision: Decision | None) -> Decision:
         """The decision of an episode's client, or the fallback's if that is None or invalid."""

@@ -29,6 +29,7 @@ from operator import attrgetter
 
 from drlctl.runtime.core.accounts import is_used_up
 from drlctl.runtime.core.admission import ROUNDING_S, fits_queue, refuse_if_late
+from drlctl.runtime.core.device.borrowing import Borrowing
 from drlctl.runtime.core.device.failover import Failover
 from drlctl.runtime.core.device.lag_guard import LagGuard, is_long_lag
 from drlctl.runtime.core.device.late_throttle import LateThrottle
@@ -93,7 +94,10 @@ until an attempt starts.
 class Dispatcher:
     """Holds a device's waiting requests, and their timers."""
 
-    def __init__(self, node: NodeMachine, failover: Failover, ledger: Ledger) -> None:
+    def __init__(
+        self, node: NodeMachine, failover: Failover, ledger: Ledger, borrowing: Borrowing
+    ) -> None:
+        self._borrowing = borrowing
         self.queues: dict[str, list[DeviceRequest]] = {}
         """Tenant -> its requests that wait for a credit, in the order of their priority.
 
@@ -427,6 +431,14 @@ class Dispatcher:
         waiting_s = self.sum_waiting(request, None).device_s if self.queues else 0.0
         return self._node.scheduler.estimate_wait_s(request, at_s) + waiting_s
 
+    def find_neighbour(
+        self, request: DeviceRequest, server: Peer | None, at_s: float
+    ) -> Peer | None:
+        """The neighbour that a request should take in place of this server; None for none."""
+        if not self._node.peers.neighbours:
+            return None
+        return self._borrowing.choose(request, server, at_s, self.sum_waiting(request, server))
+
     def count_waiting(self, peer: Peer) -> int:
         """The number of requests that wait for a route."""
         options = [
@@ -458,6 +470,8 @@ class Dispatcher:
                 if self._has_credit(request, peer, TIERS.index(tier), known, at_s):
                     return True
 
+        if self.find_neighbour(request, self._node.peers.upstream, at_s) is not None:
+            return True
         if not self._has_credit(request, None, DEVICE, known, at_s):
             return False
         if not any(may_return(peer, at_s) for peer in routes):
@@ -540,12 +554,8 @@ class Dispatcher:
     def _has_idle_worker(self, request: DeviceRequest, at_s: float) -> bool:
         """Whether the device's workers and batches have a free place for a request."""
         scheduler = self._pipeline.scheduler
-        attempts = list(scheduler.queued.values())
-        for job in scheduler.running.values():
-            attempts.extend(job.attempts.values())
-
         capacity = scheduler.capacities.find(request.hosted)
-        num_ahead = len(_select_ahead(attempts, request, at_s))
+        num_ahead = len(_select_ahead(scheduler.list_own(), request, at_s))
         return num_ahead < capacity.num_workers * capacity.max_batch
 
     def _has_open_window(self, request: DeviceRequest, peer: Peer, tier: int, at_s: float) -> bool:

@@ -21,6 +21,7 @@ from msgspec.structs import replace
 from drlctl.runtime import messages
 from drlctl.runtime.core import accounts
 from drlctl.runtime.core.clients import KnownClient
+from drlctl.runtime.core.device.borrowing import Borrowing
 from drlctl.runtime.core.device.cascade import CascadeThresholds, restore_first_round
 from drlctl.runtime.core.device.decider import Decider
 from drlctl.runtime.core.device.degradation import LossLimiter
@@ -29,6 +30,7 @@ from drlctl.runtime.core.device.dispatcher import Dispatcher
 from drlctl.runtime.core.device.failover import Failover
 from drlctl.runtime.core.device.intake import Assigner, Intake
 from drlctl.runtime.core.device.ledger import Ledger
+from drlctl.runtime.core.device.lender import Lender
 from drlctl.runtime.core.device.observer import Observer
 from drlctl.runtime.core.device.outcomes import Outcomes, ReadPrediction, read_prediction
 from drlctl.runtime.core.device.request import DeviceRequest, Signal
@@ -43,13 +45,16 @@ from drlctl.runtime.core.events import (
     Inspected,
     Instruction,
     KeepRelease,
+    NeighboursNamed,
     Received,
     Send,
     Tick,
 )
 from drlctl.runtime.core.machine import NodeMachine
 from drlctl.runtime.core.peers import heartbeat
+from drlctl.runtime.core.peers.connection import Connection
 from drlctl.runtime.core.peers.edge_choice import EdgeChoice
+from drlctl.runtime.core.peers.neighbours import use_neighbours
 from drlctl.runtime.core.plugins import RestChanged
 from drlctl.runtime.core.policy import Fallback
 from drlctl.runtime.core.request import Failed, Response
@@ -97,12 +102,14 @@ class DeviceMachine:
         self._limiter = LossLimiter(node, self.ledger)
         failover = self._failover = Failover(node, self._limiter)
         self.intake = Intake(node, assigner, self.ledger)
-        self.dispatcher = Dispatcher(node, failover, self.ledger)
+        self._borrowing = Borrowing(node, self._limiter)
+        self.dispatcher = Dispatcher(node, failover, self.ledger, self._borrowing)
         routes = Routes(node, self.dispatcher, failover)
         self.observer = Observer(node, self.dispatcher, routes, radio=radio, ledger=self.ledger)
         self.thresholds = CascadeThresholds(node)
         self.decider = Decider(node, self._limiter, self.thresholds, fallback)
         self.outcomes = Outcomes(node, radio, self.ledger)
+        self.lender = Lender(node, self.ledger, self.outcomes)
         self._deliveries = Deliveries()
         self.own_requests: deque[DeviceRequest] = deque()
         """Requests that features have made, such as audits.
@@ -144,6 +151,8 @@ class DeviceMachine:
         self.outcomes.configure(topology.compute_power, topology.radio_power)
         self._idle_after_s = topology.idle_after_s
         self._period_s = topology.telemetry_period_s
+        self._silence_s = topology.silence_s
+        self.lender.node.configure(self.node.spec)
 
     def handle(self, event: Event) -> list[Instruction]:
         """Process one event, and return the instructions that follow from it.
@@ -159,10 +168,12 @@ class DeviceMachine:
             if at_s >= node.pipeline.next_timeout_at_s:
                 for expired, failed in node.pipeline.take_expired(at_s):
                     self._end(self.requests[expired.request_id], failed, at_s)
-            if isinstance(event, Received) and event.source == "down":
-                self._on_client_message(event)
-            else:
+            if not isinstance(event, Received) or event.source != "down":
                 self._on_event(event)
+            elif event.is_from_neighbour:
+                self._on_neighbour_message(event)
+            else:
+                self._on_client_message(event)
             self._settle(at_s)
         except Exception as exc:  # noqa: BLE001  # whatever a message causes, the node goes on
             node.on_fault(event, exc)
@@ -179,7 +190,7 @@ class DeviceMachine:
                     self.outcomes.charge_other(instruction, at_s)
             elif isinstance(instruction, KeepRelease) and self.edges is not None:
                 self.edges.wake(at_s)  # their last offers may be of the release before
-        return out
+        return out + self.lender.take_instructions() if self.lender.node.out else out
 
     def _settle(self, at_s: float) -> None:
         """Resume flows and start work, until nothing more can happen now."""
@@ -192,6 +203,8 @@ class DeviceMachine:
             if pipeline.ended or self._has_due_timer(at_s):
                 continue
 
+            if self.node.peers.neighbours:
+                self.lender.review(at_s)
             if scheduler.queued or at_s >= scheduler.next_start_at_s:
                 pipeline.start_next(at_s)
             if not pipeline.ended:
@@ -202,8 +215,10 @@ class DeviceMachine:
         ended = self.node.pipeline.ended
         if ended:
             attempt = ended.popleft()
-            assert isinstance(attempt.request, DeviceRequest)
-            self._resume(attempt.request, attempt, at_s)
+            if isinstance(attempt.request, DeviceRequest):
+                self._resume(attempt.request, attempt, at_s)
+            else:
+                self.lender.on_ended(attempt, at_s)
             return True
 
         if self.own_requests:
@@ -397,6 +412,7 @@ class DeviceMachine:
 
         self.num_arrivals += 1
         request.gap_s = self.observer.count_arrival(event.at_s)
+        self.lender.note_own_request(request.gap_s, event.at_s)
         refusal = self.intake.find_refusal()
         if refusal is None:
             refusal = self._evict_late_work(request, event.at_s)
@@ -486,6 +502,30 @@ class DeviceMachine:
             if not self.node.is_on_site:  # a site's accounts go on
                 accounts.restart(self.ledger.balance)
 
+    # ------------------------------------------------------------ neighbours
+
+    def _on_neighbour_message(self, event: Received) -> None:
+        """Let the lender answer, unless the owner has ended the sharing with this sender."""
+        if any(event.member in ("", peer.label) for peer in self.node.peers.neighbours.values()):
+            self.lender.on_message(event)
+
+    def _on_neighbours_named(self, event: NeighboursNamed) -> None:
+        """Share with exactly these devices, and end all work that involves another."""
+        node = self.node
+        for peer in node.peers.neighbours.values():
+            if event.addresses.get(peer.label) != peer.name.decode():
+                peer.connection.mark_lost("it is no longer a neighbour")
+                node.give_up(peer, event.at_s)
+
+        self.lender.keep_only(event.addresses, event.at_s)
+        like = Connection(self._period_s, self._silence_s, bytes_of=node.down.bytes_of)
+        node.out.append(use_neighbours(node.peers, event.addresses, like))
+
+    def _set_rest_of_neighbours(self, at_s: float) -> None:
+        rest_s = self._borrowing.choose_rest_s(self._rest_s, self._find_least_rest_s(), at_s)
+        for peer in self.node.peers.neighbours.values():
+            peer.connection.set_rest(rest_s, at_s)
+
     # ------------------------------------------------------------ servers, time and status
 
     def _on_event(self, event: Event) -> None:
@@ -497,6 +537,8 @@ class DeviceMachine:
                 self._on_server_message(event)
             case Tick():
                 self._on_tick(event)
+            case NeighboursNamed():
+                self._on_neighbours_named(event)
             case FrontendFull():
                 self._free_connection(event.peer, event.at_s)
             case Inspected():
@@ -516,7 +558,7 @@ class DeviceMachine:
         peers = self.node.peers
         is_leaving = isinstance(event.message, messages.Leaving)
         # A former edge stays active until it has answered its last request, which may be this one.
-        has_former_edge = len(peers.active) > 1 + len(peers.further)
+        has_former_edge = len(peers.active) > 1 + len(peers.further) + len(peers.neighbours)
         if event.source == "up" and (is_leaving or has_former_edge):
             self._choose_edge(event)
 
@@ -525,6 +567,8 @@ class DeviceMachine:
         if tick.traffic_bytes:
             self.ledger.correct_traffic(tick.traffic_bytes)
         self._set_rest(tick.at_s)
+        if self.node.peers.neighbours:
+            self._set_rest_of_neighbours(tick.at_s)
         self.node.handle(tick)
         self._choose_edge(tick)
 
@@ -569,18 +613,26 @@ class DeviceMachine:
         self._rest_s = rest_s
         self.node.notify(RestChanged(rest_s, at_s))
         for peer in self.node.peers.active:
-            peer.connection.set_rest(rest_s, at_s)
+            if not peer.connection.leads_to_neighbour:
+                peer.connection.set_rest(rest_s, at_s)
 
     def _choose_rest_s(self, at_s: float, *, has_job: bool) -> float:
         """The time between heartbeats of a device that is in use.
 
         The traffic budget sets the shortest. Few requests lengthen it, unless a training job runs.
         """
-        heartbeat_bytes = len(self.node.peers.active) * accounts.HEARTBEAT_BYTES
-        least_s = accounts.compute_pause_s(self.ledger.balance, heartbeat_bytes)
+        least_s = self._find_least_rest_s()
         if has_job:
             return least_s
         return max(least_s, heartbeat.choose_rest_s(self._busy_until_s, self._idle_after_s, at_s))
+
+    def _find_least_rest_s(self) -> float:
+        """The shortest time between heartbeats that the traffic budget allows.
+
+        A neighbour counts twice, because the device also answers its heartbeats.
+        """
+        num_peers = len(self.node.peers.active) + len(self.node.peers.neighbours)
+        return accounts.compute_pause_s(self.ledger.balance, num_peers * accounts.HEARTBEAT_BYTES)
 
     @property
     def is_idle(self) -> bool:
@@ -593,6 +645,7 @@ class DeviceMachine:
         dispatcher = self.dispatcher
         return min(
             self.node.next_tick_at_s,
+            self.lender.node.pipeline.next_timeout_at_s,
             dispatcher.retry_at_s if dispatcher.queues else math.inf,
             *dispatcher.timers.values(),
         )

@@ -142,18 +142,15 @@ class Observer:
     def _view_device(self, request: DeviceRequest, at_s: float) -> NodeView:
         """The device's own queue, as a request finds it."""
         scheduler = self._node.scheduler
-        num_own = len(scheduler.queued)
-        for running in scheduler.running.values():
-            num_own += len(running.attempts)
-
+        own = scheduler.list_own()
         wait_s = self._dispatcher.estimate_device_wait_s(request, at_s)
         # The queue judges by the latest computations, and a policy by the reported speed. So the
         # excess is shown as backlog.
         excess_s = scheduler.expect_excess_s(request, at_s)
         return NodeView(
             backlog_s=wait_s + excess_s,
-            num_waiting=len(scheduler.queued),
-            num_own=num_own,
+            num_waiting=[attempt.state for attempt in own].count("queued"),
+            num_own=len(own),
             age_s=0.0,
             time_factor=self._node.spec.time_factor,
             cores=self._own_cores,

@@ -23,7 +23,7 @@ from drlctl.runtime.core.device.request import DeviceRequest, ExitPrediction
 from drlctl.runtime.core.events import Send
 from drlctl.runtime.core.machine import NodeMachine
 from drlctl.runtime.core.node_spec import Plan
-from drlctl.runtime.core.request import Attempt, Failed, Response
+from drlctl.runtime.core.request import Attempt, Failed, Request, Response
 from drlctl.runtime.energy.model import ComputePower, RadioPower
 from drlctl.runtime.energy.radio import Radio, Transmission
 from drlctl.runtime.inference.boxes import are_objects
@@ -31,7 +31,6 @@ from drlctl.runtime.inference.predictions import find_best_class, is_prediction
 from drlctl.runtime.messages import (
     ANSWERED,
     LATENCY_BOUNDS_S,
-    TIERS,
     Breakdown,
     DecidedBy,
     Decision,
@@ -48,12 +47,13 @@ from drlctl.runtime.messages import (
 from drlctl.runtime.messages.common import OmittedOutputs
 from drlctl.runtime.transport import tcp_model
 from drlctl.runtime.transport.codecs.payload import NO_PAYLOAD, Payload, try_unpack
+from drlctl.runtime.transport.frames import count_frame_bytes
 
 NO_SPAN = Span()
 NO_SERVER = NodeTelemetry(tier="edge")
 NO_RESPONSE = Response(NO_PAYLOAD, 0)
 ReadPrediction = Callable[[Manifest, str, int, Payload], ExitPrediction | None]
-_Kind = tuple[str, str, int, tuple[bool, bool, bool], DecidedBy, Status]
+_Kind = tuple[str, str, int, str, DecidedBy, Status]
 """Model, variant, exit, the tiers that compute, who decided, and how the request ended."""
 
 # This value is a judgement, and does not come from a measurement.
@@ -154,6 +154,22 @@ class Outcomes:
             joules = self._radio.transmit(Transmission(at_s=at_s, num_bytes=0))
             self.heartbeat_joules += joules
             accounts.spend(self._ledger.balance.energy, joules)
+
+    def charge_lent(self, request: Request, end: Response | Failed | None, at_s: float) -> None:
+        """Charge the budgets with what a neighbour's request has cost, once it has ended."""
+        joules = sum(
+            self._computing_watts * (each.computed_at_s - each.started_at_s) / max(1, each.batch)
+            for each in request.attempts
+            if each.started_at_s
+        )
+        sent_bytes = count_frame_bytes(end.outputs.frames) if end is not None else 0
+        joules += self._radio.transmit(Transmission(at_s=at_s, num_bytes=sent_bytes))
+        accounts.spend(self._ledger.balance.energy, joules)
+        if not self._node.is_on_site:  # an experiment adds up the energy of all its requests
+            self.heartbeat_joules += joules
+        if self._ledger.has_prices:
+            for num_bytes in (request.input_bytes, sent_bytes):
+                self._ledger.charge_traffic(tcp_model.estimate_traffic(num_bytes))
 
     def measure_joules(self, request: DeviceRequest) -> float:
         """The energy of an ended request's inspection and attempts.
@@ -257,6 +273,7 @@ class Outcomes:
             tenant=request.tenant,
             batch=(0 if last is None else last.batch, edge.batch, cloud.batch),
             route="" if last is None else last.sent_to,
+            is_on_neighbour=last is not None and last.is_on_neighbour,
             next_version=next_version,
             next_deadline_s=self._node.limits.deadline_s,
             next_timeout_s=self._node.limits.timeout_s,
@@ -270,7 +287,7 @@ class Outcomes:
 
         last = _find_last_attempt(request, has_failed=status not in ANSWERED)
         plan = None if last is None else last.plan
-        self.totals.add(plan, request.decided_by, status, outcome.latency_s)
+        self.totals.add(plan, request.decided_by, status, outcome.latency_s, outcome.second_place)
 
     def _record_failover(self, request: DeviceRequest, last: Attempt | None) -> Decision | None:
         """If another attempt has replaced the decided one, note why and return the old decision."""
@@ -404,21 +421,20 @@ class EndedRequests:
         self._total_s = 0.0
 
     def add(
-        self, plan: Plan | None, decided_by: DecidedBy, status: Status, latency_s: float
+        self,
+        plan: Plan | None,
+        decided_by: DecidedBy,
+        status: Status,
+        latency_s: float,
+        second_place: str = "edge",
     ) -> None:
-        """Count a request that has ended."""
+        """Count a request that has ended. `second_place`: as in its Outcome."""
         if plan is not None:
             decision = plan.decision
-            kind = (
-                decision.model,
-                decision.variant,
-                decision.exit,
-                plan.has_stages,
-                decided_by,
-                status,
-            )
+            place = "+".join(compress(("device", second_place, "cloud"), plan.has_stages))
+            kind = (decision.model, decision.variant, decision.exit, place, decided_by, status)
             if len(self._kinds) >= MAX_KINDS and kind not in self._kinds:
-                kind = (decision.model, "other", 0, (False, False, False), decided_by, status)
+                kind = (decision.model, "other", 0, "", decided_by, status)
             self._kinds[kind] += 1
         if status in ANSWERED:
             self._latencies[bisect_left(LATENCY_BOUNDS_S, latency_s)] += 1
@@ -428,13 +444,13 @@ class EndedRequests:
         """Count the requests by model, variant, exit, computing tiers, decider and status."""
         counts = []
         for kind, number in self._kinds.items():
-            model, variant, exit, has_stages, decided_by, status = kind
+            model, variant, exit, place, decided_by, status = kind
             counts.append(
                 DecisionCount(
                     model=model,
                     variant=variant,
                     exit=exit,
-                    place="+".join(compress(TIERS, has_stages)),
+                    place=place,
                     decided_by=decided_by,
                     status=status,
                     num_requests=number,

@@ -21,7 +21,7 @@ from msgspec.structs import replace
 from drlctl.runtime.artifacts.manifest import Manifest
 from drlctl.runtime.core import routes
 from drlctl.runtime.core.device.dispatcher import Dispatcher
-from drlctl.runtime.core.device.failover import Failover
+from drlctl.runtime.core.device.failover import Failover, decide_device_only
 from drlctl.runtime.core.device.request import DeviceRequest
 from drlctl.runtime.core.estimator import WorkAhead, assume_downlink
 from drlctl.runtime.core.machine import NodeMachine
@@ -71,12 +71,28 @@ class Routes:
     def choose(
         self, request: DeviceRequest, at_s: float
     ) -> tuple[bytes | None, RouteView, tuple[RouteView, ...]]:
-        """Choose the route of a request.
+        """Choose the route of a request: a server's, unless a neighbour pays (borrowing.py).
 
         Returns:
             The route's address for `Attempt.route`, the view of the route, and the views of all
-            routes if there are several.
+            routes if there are several. Of the neighbours, only a chosen one is among them.
         """
+        address, view, views = self._choose_server(request, at_s)
+        if not self._node.peers.neighbours:
+            return address, view, views
+
+        server = self._node.peers.find(address) if view.edge.reachable else None
+        neighbour = self._dispatcher.find_neighbour(request, server, at_s)
+        if neighbour is None:
+            return address, view, views
+
+        chosen = self._view(neighbour, request, neighbour.breakers.list_avoided(at_s), at_s)
+        of_servers = views or ((view,) if view.name else ())
+        return neighbour.name, chosen, (*of_servers, chosen) if of_servers else ()
+
+    def _choose_server(
+        self, request: DeviceRequest, at_s: float
+    ) -> tuple[bytes | None, RouteView, tuple[RouteView, ...]]:
         peers = self._node.peers.routes
         if not peers:
             return None, NO_ROUTE, ()
@@ -121,7 +137,7 @@ class Routes:
     def choose_unseen(self, request: DeviceRequest, at_s: float) -> bytes | None:
         """The route of a request that has its decision already, and so needs no observation."""
         if self._node.peers.further:
-            return self.choose(request, at_s)[0]
+            return self._choose_server(request, at_s)[0]
         return None
 
     def make_attempt(
@@ -137,16 +153,24 @@ class Routes:
             return attempt
 
         if decision.route:
-            addresses = {peer.label: peer.name for peer in peers.routes}
+            addresses = {
+                peer.label: peer.name for peer in (*peers.routes, *peers.neighbours.values())
+            }
             if decision.route in addresses:
                 attempt.route = addresses[decision.route]
             else:
                 known = ", ".join(addresses) or "none"
                 text = f"the device has no route {decision.route!r}, only {known}"
                 attempt.end = Failed("peer_lost", text)
+        elif decision.pin is not None and route in peers.neighbours:
+            attempt.route = None  # an application without drlctl has no neighbours
 
         peer = peers.find(attempt.route)
         if peer is None:
+            return attempt
+        if peer.connection.leads_to_neighbour:  # it passes nothing on
+            cuts = decision.cuts[0], request.hosted.manifest.end(decision)
+            attempt.plan = request.hosted.plan(replace(decision, cuts=cuts))
             return attempt
         if peer.connection.leads_to_cloud:
             # On the direct route, the cloud also computes the stages of the edge.
@@ -291,12 +315,33 @@ class Routes:
             batch_gain=server.batch_gain,
         )
 
+        if up.leads_to_neighbour:
+            time_factor = self._compute_neighbour_factor(server, hosted)
+            return replace(view, time_factor=time_factor, cores=server.cores)
+
         is_first = server.tier == "edge" or up.leads_to_cloud
         may_differ = self._node.peers.further or self._topology.edges or server.batch_gain > 1
         if is_first and may_differ:
             time_factor = self._compute_time_factor(server, hosted)
             return replace(view, time_factor=time_factor, cores=server.cores)
         return view
+
+    def _compute_neighbour_factor(self, neighbour: NodeTelemetry, hosted: HostedModel) -> float:
+        """A neighbour's time for the full model, relative to that of the home edge.
+
+        If no edge has ever reported, cost models assume the reference times for it.
+        """
+        slowdown = neighbour.get_slowdown(hosted.version)
+        if slowdown is None:  # a simulator has the times of each tier in the manifest
+            manifest = hosted.manifest
+            on_edge = replace(decide_device_only(manifest), cuts=(0, manifest.num_stages))
+            plan = hosted.plan(on_edge)
+            ratio = hosted.estimate_rest_on_device_s(plan) / plan.reference_s[EDGE]
+            return neighbour.time_factor * (ratio if 0 < ratio < math.inf else 1.0)
+
+        _, *servers = self._node.speeds
+        of_edge = servers[0].get_slowdown(hosted.version) if servers else None
+        return neighbour.time_factor * slowdown / (of_edge or 1.0)
 
     def _compute_time_factor(self, server: NodeTelemetry, hosted: HostedModel) -> float:
         """A server's computing time relative to that of the home edge.

@@ -84,6 +84,12 @@ class Breakers:
                 if breaker is not None and breaker.is_lost and reported_at_s > breaker.opened_at_s:
                     del self._breakers[node.tier]
 
+    def avoids(self, tier: Tier, at_s: float) -> bool:
+        """Whether `list_avoided` would name a tier. Asking lets no request pass."""
+        breaker = self._breakers.get(tier)
+        is_open = breaker is not None and breaker.pause_s > 0 and at_s < breaker.retry_at_s
+        return is_open or tier in self.sick
+
     def list_avoided(self, at_s: float) -> list[Tier]:
         """Tiers that the next request should not use.
 

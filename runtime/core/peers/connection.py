@@ -127,6 +127,8 @@ class Connection:
         """The link from the node to its cloud, from the last Pong."""
         self.leads_to_cloud = False
         """Whether the node has reported that it is the cloud."""
+        self.leads_to_neighbour = False
+        """Whether the node is another device, which reports itself as an edge (neighbours.py)."""
         self.pong_at_s = 0.0
         """When the last Pong arrived."""
         self.reported_at_s = 0.0

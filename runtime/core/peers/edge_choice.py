@@ -22,7 +22,7 @@ Addresses of one process are aliases.
     upstream   the home edge
     further    the other edges that get requests
     routes     `upstream` and `further`
-    active     `routes`, and former edges that still hold requests
+    active     `routes`, former edges that still hold requests, and neighbours (neighbours.py)
 
 An edge is ready if it answers, is not stopping, is trusted, and has the device's models. In its
 offer, `load.nodes` is the telemetry of the edge itself, and then that of its cloud if it reaches
@@ -173,6 +173,10 @@ class EdgeChoice:
     def _current(self) -> Peer:
         return self._peers.upstream or self._nobody
 
+    @property
+    def _active(self) -> list[Peer]:
+        return [peer for peer in self._peers.active if not peer.connection.leads_to_neighbour]
+
     def _find_or_make_peer(self, address: bytes) -> Peer:
         return self._peers.by_name.get(address) or Peer(self._nobody.connection.clone_for(address))
 
@@ -315,7 +319,7 @@ class EdgeChoice:
 
         An edge that answers is kept without an announcement, because anybody can withdraw one.
         """
-        used = [edge.name for edge in self._peers.active]
+        used = [edge.name for edge in self._active]
         successors = [edge.successor for edge in self._peers.by_name.values()]
         answering = [edge.name for edge in self._peers.by_name.values() if edge.answers]
         addresses = dict.fromkeys([*self._listed, *used, *successors, *answering, *self._announced])
@@ -413,9 +417,7 @@ class EdgeChoice:
     def _release_former(self) -> list[Instruction]:
         """Leave the former edges that hold no more requests: tell them, and stop the heartbeats."""
         done = [
-            edge
-            for edge in self._peers.active
-            if edge not in self._peers.routes and not edge.attempts
+            edge for edge in self._active if edge not in self._peers.routes and not edge.attempts
         ]
         for edge in done:
             self._peers.active.remove(edge)

@@ -230,6 +230,7 @@ class Peer:
         attempt.state = "upstream"
         attempt.sent_at_s = at_s
         attempt.sent_to = self.label
+        attempt.is_on_neighbour = self.connection.leads_to_neighbour
         attempt.sent_bytes = send.num_bytes
         return send
 
@@ -344,15 +345,23 @@ class Peers:
 
         On a device, edge_choice.py adds the edges that are not in use.
         """
+        self.neighbours: dict[bytes, Peer] = {}
+        """Address -> neighbour of a device. They are also in `active`, but in no other table."""
+
+    def get_known(self, address: bytes) -> Peer | None:
+        """The server or the neighbour at an address; None if there is none."""
+        return self.by_name.get(address) or self.neighbours.get(address)
 
     def find(self, route: bytes | None) -> Peer | None:
-        """The first server of a route.
+        """The first server of a route, or its neighbour.
 
         That is `upstream` for None, and for a route that was given up.
         """
         for peer in self.further:
             if peer.connection.name == route:
                 return peer
+        if self.neighbours and route in self.neighbours:
+            return self.neighbours[route]
         return self.upstream
 
     def use(self, peer: Peer) -> None:

@@ -159,6 +159,12 @@ class Scheduler:
                 self._stop(worker, self.running[worker])
         return refusal
 
+    def queue_lent(self, attempt: Attempt, at_s: float) -> None:
+        """Queue an attempt that a device computes for a neighbour. It takes no tenant's quota."""
+        attempt.state = "queued"
+        self.queued[attempt.request.request_id] = attempt
+        self.queue.late.jobs.append(self._make_waiting(attempt, at_s))
+
     def _make_way(
         self, request: Request, needed_s: float, at_s: float
     ) -> tuple[set[int], list[int]]:
@@ -218,6 +224,10 @@ class Scheduler:
         manifest = request.hosted.manifest
         decision = attempt.plan.decision
         start, stop = manifest.get_stage_range(decision, self._spec.tier)
+        early = manifest.list_early_exits(decision, self._spec.tier)
+        if request.is_lent:  # its sender has computed the first stages
+            start = request.stage
+            early = tuple(exit for exit in early if manifest.exit_ends[exit] > start)
         return Run(
             request_id=request.request_id,
             model=request.hosted.key,
@@ -225,7 +235,7 @@ class Scheduler:
             start=start,
             stop=stop,
             exit=decision.exit if attempt.plan.top == self._tier else None,
-            early=manifest.list_early_exits(decision, self._spec.tier),
+            early=early,
             payload=request.payload,
             codec=decision.codec,
             slowdown=self._spec.slowdown,
@@ -438,6 +448,13 @@ class Scheduler:
         self._out.append(CancelRun(worker))
 
     # ------------------------------------------------------------ estimates
+
+    def list_own(self) -> list[Attempt]:
+        """The attempts that wait or run, except those that a device computes for neighbours."""
+        attempts = list(self.queued.values())
+        for job in self.running.values():
+            attempts.extend(job.attempts.values())
+        return [attempt for attempt in attempts if not attempt.request.is_lent]
 
     @property
     def is_busy(self) -> bool:

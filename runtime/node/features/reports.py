@@ -213,7 +213,7 @@ def summarise_outcome(request_id: int, outcome: Outcome, *, is_decided_once: boo
     # controller accepts.
     amounts: Any = tuple([min(max(0.0, value), MAX_AMOUNT) for value in values])
     latency_s, deadline_s, energy_joules = amounts[:3]
-    is_special = outcome.reused != "no" or max(outcome.batch) > 1
+    is_special = outcome.reused != "no" or max(outcome.batch) > 1 or outcome.is_on_neighbour
     return Ended(
         request_id=request_id,
         status=outcome.status,

@@ -65,6 +65,7 @@ from drlctl.runtime.messages.health import MAX_ERROR_CHARS, Condition
 from drlctl.runtime.messages.releases import INTERRUPTED
 from drlctl.runtime.node.config import NodeConfig
 from drlctl.runtime.node.emulation import EmulatedLinks
+from drlctl.runtime.node.lending_port import Sharing
 from drlctl.runtime.node.release_record import ReleaseRecord, name_record
 from drlctl.runtime.node.workers.channel import MeasurePower
 from drlctl.runtime.node.workers.memory_plan import MemoryPlan
@@ -114,6 +115,13 @@ class Configurator(Protocol):
     @property
     def upstreams(self) -> tuple[str, ...]:
         """The present addresses of the upstream servers, the preferred first."""
+
+    @property
+    def sharing(self) -> Sharing | None:
+        """How a device shares with its neighbours now; None if it does not."""
+
+    def note_lending(self, address: str) -> None:
+        """Take note of the address at which the device listens for its neighbours."""
 
     @property
     def condition(self) -> Condition:
