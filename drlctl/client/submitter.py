@@ -76,6 +76,11 @@ class RequestOptions(TypedDict, total=False):
 
     The frame filter uses it.
     """
+    num_carried: int
+    """For a stream that answers frames with carried boxes: their number since the last request.
+
+    They count as degraded responses, and `outcome.carry_credits` allows further ones.
+    """
     tenant: str
     """The tenant whose quota the request uses; by default the first."""
     max_similarity: Fraction
@@ -229,6 +234,7 @@ def prepare_request(
             tenant=options.get("tenant", ""),
             stream=options.get("stream", ""),
             frame_at_s=options.get("frame_at_s"),
+            num_carried=options.get("num_carried"),
             exact=options.get("exact", False),
             fresh=options.get("fresh", False),
             max_similarity=options.get("max_similarity", 1.0),

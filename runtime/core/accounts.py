@@ -268,10 +268,10 @@ def count_request(accounts: Accounts, is_missed: bool) -> None:  # noqa: FBT001 
         accounts.miss_debt = min(max(0.0, debt), MOST_MISSES)
 
 
-def count_response(accounts: Accounts, *, is_degraded: bool) -> None:
-    """Count a response for `lossy.max_share`."""
-    _add(accounts.responses, 1.0)
-    _add(accounts.degraded, 1.0 if is_degraded else 0.0)
+def count_response(accounts: Accounts, *, is_degraded: bool, count: int = 1) -> None:
+    """Count responses for `lossy.max_share`."""
+    _add(accounts.responses, float(count))
+    _add(accounts.degraded, float(count) if is_degraded else 0.0)
 
 
 def measure_reserve(budget: Budget) -> float:

@@ -138,13 +138,43 @@ def match_objects(found: np.ndarray, expected: np.ndarray) -> float:
     if not len(found) or not len(expected):
         return float(len(found) == len(expected))
 
-    overlaps = _compute_overlaps(found, expected)
-    num_matched = 0
-    for row in overlaps:
-        if row.max() >= MIN_IOU:
-            num_matched += 1
-            overlaps[:, row.argmax()] = 0  # no later row may match this expected object
-    return 2 * num_matched / (len(found) + len(expected))
+    return 2 * len(_pair_objects(found, expected)) / (len(found) + len(expected))
+
+
+def count_agreement(
+    found: np.ndarray, expected: np.ndarray, min_confidence: float
+) -> tuple[int, int]:
+    """The numbers of matched pairs and of unmatched objects, among objects [N, 6] and [M, 6].
+
+    Objects and pairs count only if one of them has `min_confidence`. Above the detector's own
+    threshold, that forgives objects which flicker around it.
+    """
+    is_sure, is_surely_expected = found[:, 5] >= min_confidence, expected[:, 5] >= min_confidence
+    num_pairs = 0
+    num_unmatched = int(is_sure.sum() + is_surely_expected.sum())
+    for one, other in _pair_objects(found, expected):
+        num_sure = int(is_sure[one]) + int(is_surely_expected[other])
+        num_pairs += num_sure > 0
+        num_unmatched -= num_sure
+    return num_pairs, num_unmatched
+
+
+def compute_f1(found: np.ndarray, expected: np.ndarray, min_confidence: float) -> float:
+    """The F1 score of `count_agreement`; 1 if nothing counts."""
+    num_pairs, num_unmatched = count_agreement(found, expected, min_confidence)
+    return 2 * num_pairs / (2 * num_pairs + num_unmatched) if num_unmatched else 1.0
+
+
+def _pair_objects(found: np.ndarray, expected: np.ndarray) -> list[tuple[int, int]]:
+    """The indices of each found object that has a match, and of that match."""
+    pairs = []
+    overlaps = compute_overlaps(found, expected)
+    for index, row in enumerate(overlaps):
+        if row.max(initial=0) >= MIN_IOU:
+            partner = int(row.argmax())
+            pairs.append((index, partner))
+            overlaps[:, partner] = 0  # no later row may match this expected object
+    return pairs
 
 
 def drop_duplicates(found: np.ndarray, max_overlap: float) -> np.ndarray:
@@ -157,11 +187,11 @@ def drop_duplicates(found: np.ndarray, max_overlap: float) -> np.ndarray:
         best = found[:1]
         rest = found[1:]
         kept.append(best.copy())  # a view would keep all remaining rows in memory
-        found = rest[_compute_overlaps(best, rest)[0] <= max_overlap]
+        found = rest[compute_overlaps(best, rest)[0] <= max_overlap]
     return np.vstack(kept)
 
 
-def _compute_overlaps(some: np.ndarray, others: np.ndarray) -> np.ndarray:
+def compute_overlaps(some: np.ndarray, others: np.ndarray) -> np.ndarray:
     """IoU of objects [N, 6] and [M, 6], and 0 for those of different classes: [N, M]."""
     sides = np.minimum(some[:, None, 2:4], others[None, :, 2:4]) - np.maximum(
         some[:, None, :2], others[None, :, :2]

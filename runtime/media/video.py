@@ -1,17 +1,16 @@
 """Frames of video files, network streams and cameras, decoded with PyAV (the extra `video`).
 
-`read_frames` yields every frame of a source. `follow_frames` also suits a live source: it drops the
-frames for which the caller is too slow, and opens a lost source again.
+`read_frames` yields every frame of a source. `follow_frames` also suits a live source, which it
+opens again when it is lost.
 """
 
 from __future__ import annotations
 
 import itertools
-import queue
 import threading
 import time
 from collections.abc import Callable, Generator, Iterator
-from contextlib import ExitStack, closing, suppress
+from contextlib import ExitStack, closing
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, NamedTuple
 
@@ -145,7 +144,7 @@ def follow_frames(
     stopping: threading.Event | None = None,
     on_lost: Callable[[str], None] | None = None,
 ) -> Generator[VideoFrame]:
-    """Every frame of a recording once, or the newest frames of a live source.
+    """Every frame of a recording once, or the frames of a live source without end.
 
     If `is_live` is None, it is detected from the source. A live source that is lost is opened
     again, until the generator is closed or another thread sets `stopping`. If there is an
@@ -162,54 +161,20 @@ def follow_frames(
         )
 
     first = first._replace(is_live=bool(is_live))
-    if is_live:
-        stopping = stopping or threading.Event()
-        rest = _read_and_reconnect(source, frames, stopping, on_lost)
-        yield from _keep_newest(first, rest, stopping)
-        return
-
     with closing(frames):
         yield first
-        yield from (frame._replace(is_live=False) for frame in frames)
-
-
-def _keep_newest(
-    first: VideoFrame, rest: Generator[VideoFrame], stopping: threading.Event
-) -> Generator[VideoFrame]:
-    """Read in a thread. While the caller is busy, each new frame replaces the one before."""
-    newest: queue.Queue[VideoFrame | Exception | None] = queue.Queue(1)
-
-    def replace(item: VideoFrame | Exception | None) -> None:
-        with suppress(queue.Empty):
-            newest.get_nowait()
-        newest.put(item)
-
-    def keep_reading() -> None:
-        try:
-            with closing(rest):
-                for frame in rest:
-                    replace(frame)
-        except Exception as exc:  # noqa: BLE001  # the caller gets it
-            replace(exc)
+        if is_live:
+            yield from _read_and_reconnect(
+                source, frames, first.read_at_s, stopping or threading.Event(), on_lost
+            )
         else:
-            replace(None)
-
-    reader = threading.Thread(target=keep_reading, name="video", daemon=True)
-    reader.start()
-    try:
-        yield first
-        while isinstance(item := newest.get(), VideoFrame):
-            yield item
-        if item is not None:
-            raise item
-    finally:
-        stopping.set()
-        reader.join(FIRST_PAUSE_S * 4)  # a silent source would hold it for SILENCE_S
+            yield from (frame._replace(is_live=False) for frame in frames)
 
 
 def _read_and_reconnect(
     source: str,
     frames: Generator[VideoFrame],
+    first_s: float,
     stopping: threading.Event,
     on_lost: Callable[[str], None] | None,
 ) -> Generator[VideoFrame]:
@@ -219,7 +184,6 @@ def _read_and_reconnect(
     """
     details = {"source": hide_password(source)}
     number = 1
-    first_s = time.monotonic()
     pause_s = 0.0  # above 0 exactly while the source is lost
     while not stopping.wait(pause_s):
         reason = "it has ended"
@@ -231,7 +195,7 @@ def _read_and_reconnect(
                     if pause_s and on_lost is None:
                         log_state("the video source is back", details)
                     pause_s = 0.0
-                    at_s = time.monotonic() - first_s
+                    at_s = frame.read_at_s - first_s
                     yield frame._replace(number=number, at_s=at_s, is_live=True)
                     number += 1
         except InvalidDataset as exc:

@@ -16,6 +16,7 @@ from drlctl.runtime.messages.video import Display
 
 if TYPE_CHECKING:
     import av
+    from av.video.reformatter import VideoReformatter
 
 IS_PORTABLE = platform.machine().lower() not in ("x86_64", "amd64")
 """Whether this host converts colours with FFmpeg's portable routines, which are a little slower.
@@ -57,6 +58,15 @@ class VideoImage:
             if self._pixels is None:
                 self._pixels = self._turn_upright(self._convert())
             return self._pixels
+
+    def shrink_to_grey(self, size: tuple[int, int], scaler: VideoReformatter) -> np.ndarray:
+        """uint8 [height, width] of this width and height. `scaler` caches its tables."""
+        width, height = size[::-1] if self.display.is_turned else size
+        with self._converting:
+            grey = scaler.reformat(
+                self.decoded, width, height, "gray", interpolation="AREA", threads=1
+            )
+        return self._turn_upright(grey.to_ndarray())
 
     def _convert(self) -> np.ndarray:
         flags = _BICUBIC

@@ -30,6 +30,8 @@ from drlctl.runtime.messages.telemetry import CapacityReport
 
 MAX_LABEL_CHARS = 1000
 """The longest label that a client may send. It is ample for a class name, and bounds a Submit."""
+MAX_CARRY_CREDITS = 300
+"""The most frames that a stream may carry without a further outcome: 3 s of a very fast camera."""
 
 
 class Pin(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
@@ -189,6 +191,11 @@ class Submit(Tagged, kw_only=True):
     """The identity of the client's clock (runtime/host/clock.py); 0 if it is unknown."""
     sent_at_s: Finite = 0.0
     """The end of `waited_s` on that clock. A device with the same clock adds the time since."""
+    num_carried: Annotated[int, msgspec.Meta(ge=0, le=MAX_CARRY_CREDITS)] | None = None
+    """The frames of the stream that the client has carried, and not reported yet.
+
+    They count as degraded responses. None for a client that does not carry.
+    """
 
     def __post_init__(self) -> None:
         # The fast comparison runs for every message. The slower call only names the wrong field.
@@ -503,6 +510,11 @@ class Outcome(Tagged, kw_only=True):
     """Whether the device waits for the client's own latency before it counts the request."""
     is_on_neighbour: bool = False
     """Whether `route` is another device. It then has the edge's stages and times."""
+    carry_credits: Count | None = None
+    """The number of further frames that the client may carry, under the cap on degraded responses.
+
+    None if it has not given `num_carried`, if the request was refused, or without `--degrade`.
+    """
 
     @property
     def second_place(self) -> str:

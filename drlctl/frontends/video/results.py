@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from pathlib import Path
-from typing import NamedTuple
+from typing import Literal, NamedTuple
 
 import msgspec
 
@@ -12,27 +12,35 @@ from drlctl.client.request_inputs import Data
 from drlctl.client.responses import FoundObject, InferenceResponse, RequestFailed
 from drlctl.client.submitter import RequestOptions
 from drlctl.frontends.summary import report_computation, report_findings
+from drlctl.frontends.video.carrying import CARRIED
 from drlctl.runtime.artifacts.manifest import Manifest
 from drlctl.runtime.errors import InvalidInput, PeerLost
 from drlctl.runtime.media.video import VideoFrame
-from drlctl.runtime.messages import Status
+from drlctl.runtime.messages import Outcome, Status
 
 
 class FrameResult(msgspec.Struct, frozen=True, kw_only=True):
     """The response for one frame, or the reason why it has none."""
 
-    status: Status
-    """`ok` or `late` if there is a response."""
+    status: Status | Literal["expired"]
+    """`ok` or `late` if there is a response; `expired` if none is recent enough to be carried."""
     error: str = ""
     """The reason for any other status."""
     response: InferenceResponse | None = None
     """If it is carried, its objects have been moved to this frame, and it is not `exact`."""
     manifest: Manifest | None = None
     """The model of the response."""
-    is_carried: bool = False
-    """Whether the response was computed for an earlier frame."""
+    outcome: Outcome | None = None
+    """That of the response or of the failed request, if the device has sent one."""
+    carried_from: int | None = None
+    """The number of the frame for which the response was computed, if that is another."""
     age_s: float = 0.0
-    """The time in the video from that frame to this one."""
+    """The time from that frame to this one. It is negative if that frame is later."""
+
+    @property
+    def is_carried(self) -> bool:
+        """Whether the response was computed for another frame."""
+        return self.carried_from is not None
 
     @property
     def objects(self) -> tuple[FoundObject, ...]:
@@ -44,10 +52,13 @@ class FrameResult(msgspec.Struct, frozen=True, kw_only=True):
         if self.response is None or self.manifest is None:
             return {"status": self.status, "error": self.error}
 
-        return {
+        line = {
             **report_findings(self.response, self.manifest),
             **report_computation(self.response),
         }
+        if self.is_carried:
+            line |= {"reused": CARRIED, "carried_from": self.carried_from, "age_s": self.age_s}
+        return line
 
 
 class AnsweredFrame(NamedTuple):
@@ -76,8 +87,10 @@ def request_result(client: Client, data: Data, options: RequestOptions) -> Frame
             return FrameResult(status="bad_input", error=str(exc))
         raise
     except RequestFailed as exc:
-        return FrameResult(status=exc.response.outcome.status, error=exc.response.outcome.message)
+        outcome = exc.response.outcome
+        return FrameResult(status=outcome.status, error=outcome.message, outcome=outcome)
     except PeerLost as exc:
         return FrameResult(status="peer_lost", error=str(exc))
 
-    return FrameResult(status=response.outcome.status, response=response, manifest=manifest)
+    outcome = response.outcome
+    return FrameResult(status=outcome.status, response=response, manifest=manifest, outcome=outcome)

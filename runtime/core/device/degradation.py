@@ -5,9 +5,14 @@ Its caller may demand an exact response, and the owner may cap the share of degr
 The cap is counted over `goals.period_s`. A request with a degraded attempt holds a place under the
 cap until it ends. Whether a request needs a degraded response is part of the action mask
 (envs/cost/degradation.py).
+
+A frame that a client answers with carried boxes is a degraded response too, but no request. So a
+stream gets credits for such frames, which hold places under the cap until it reports their use.
 """
 
 from __future__ import annotations
+
+from typing import NamedTuple
 
 from drlctl.runtime.core import accounts
 from drlctl.runtime.core.device.ledger import Ledger
@@ -15,6 +20,17 @@ from drlctl.runtime.core.device.request import DeviceRequest
 from drlctl.runtime.core.machine import NodeMachine
 from drlctl.runtime.core.node_spec import Plan
 from drlctl.runtime.messages.common import LossLevel
+from drlctl.runtime.messages.requests import MAX_CARRY_CREDITS
+
+SPARE_CREDITS = 4
+"""Under a cap, a stream may hold this many credits, and twice as many as it has just used."""
+CREDIT_S = 5.0
+"""The credits of a stream that is silent for this long are free again. It carries for less."""
+
+
+class _Credits(NamedTuple):
+    num_unused: int
+    until_s: float
 
 
 class LossLimiter:
@@ -23,6 +39,8 @@ class LossLimiter:
     def __init__(self, node: NodeMachine, ledger: Ledger) -> None:
         self._holders: set[DeviceRequest] = set()
         """The unfinished requests that may end with a degraded response."""
+        self._credits: dict[tuple[int, str], _Credits] = {}
+        """By client and stream, if there is a cap."""
         self._node = node
         self._ledger = ledger
 
@@ -36,11 +54,38 @@ class LossLimiter:
 
         # Would the cap hold if this request, and all that hold a place, ended degraded?
         balance = self._ledger.balance
-        num_degraded = balance.degraded.total + len(self._holders) + 1
+        num_degraded = balance.degraded.total + self._count_held() + 1
         num_responses = balance.responses.total + 1
         if num_degraded <= cap * num_responses:
             return LossLevel.DEGRADED
         return LossLevel.NAMED
+
+    def _count_held(self) -> int:
+        return len(self._holders) + sum(each.num_unused for each in self._credits.values())
+
+    def grant_carrying(self, request: DeviceRequest, at_s: float) -> int | None:
+        """Count the carried frames that a request reports, and return its stream's new credits."""
+        self._credits = {key: each for key, each in self._credits.items() if each.until_s > at_s}
+        if request.wants_exact or not self._node.limits.allowance.degrades:
+            return None
+
+        balance = self._ledger.balance
+        num_used = request.submit.num_carried or 0
+        accounts.count_response(balance, is_degraded=True, count=num_used)
+        cap = self._node.limits.goals.max_degraded
+        if cap == 1:
+            return MAX_CARRY_CREDITS
+
+        self._ledger.has_news |= num_used > 0
+        stream = request.caller.number, request.submit.stream
+        num_kept = max(0, self._credits.pop(stream, _Credits(0, 0.0)).num_unused - num_used)
+        num_taken = balance.degraded.total + self._count_held() + num_kept
+        num_free = int(cap * balance.responses.total - num_taken)
+        num_wanted = min(SPARE_CREDITS + 2 * num_used, MAX_CARRY_CREDITS) - num_kept
+        num_granted = max(0, min(num_free, num_wanted))
+        if num_kept + num_granted:
+            self._credits[stream] = _Credits(num_kept + num_granted, at_s + CREDIT_S)
+        return num_granted
 
     def reserve(self, request: DeviceRequest, plan: Plan) -> None:
         """Hold a place under the cap, if the plan is degraded and not the client's own."""

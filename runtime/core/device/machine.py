@@ -287,6 +287,8 @@ class DeviceMachine:
         """Send a request's outcome to its client, show it to the policy, and count it."""
         next_version = self._find_next_version(request.submit)
         outcome = self.outcomes.record_end(request, end, next_version, at_s)
+        if request.submit.num_carried is not None:
+            outcome = replace(outcome, carry_credits=self._limiter.grant_carrying(request, at_s))
 
         outputs = end.outputs if request.submit.with_output else NO_PAYLOAD
         self.node.out.append(

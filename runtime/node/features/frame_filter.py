@@ -118,7 +118,13 @@ class FrameFilter(Extension, RequestHook[DeviceRequest]):
         """The unfinished frames that were not skipped."""
 
     def prepare(self, request: DeviceRequest, inspection: Inspect) -> Inspect:
-        """Ask for the thumbnail of a frame, unless the request is `fresh`."""
+        """Ask for the thumbnail of a frame, unless the request is `fresh`.
+
+        A client that carries responses skips unchanged frames itself, and must know their age.
+        """
+        if request.submit.num_carried is not None and self._node.limits.allowance.degrades:
+            return inspection
+
         is_allowed = self.streams.config.threshold <= self._node.limits.filter_threshold
         if is_allowed and request.submit.stream and not request.fresh and request.has_typical_input:
             return replace(inspection, thumbnail_side=self.streams.config.side)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import itertools
 import json
 import socket
 import struct
@@ -21,10 +22,10 @@ from drlctl.client.client import Client
 from drlctl.experiments.studies.video.frames import encode_frames
 from drlctl.frontends.summary import report_findings
 from drlctl.frontends.video.pipeline import answer_frames
+from drlctl.runtime.artifacts.losses import Allowance
 from drlctl.runtime.core.policy import RequestLimits
 from drlctl.runtime.errors import InvalidDataset
 from drlctl.runtime.host.passwords import hide_password
-from drlctl.runtime.media import video
 from drlctl.runtime.media.video import follow_frames, read_frames
 from tests.support.core.machines import tiny_manifest
 from tests.support.live.cli import RunHere
@@ -160,22 +161,53 @@ def test_frames_are_turned_and_mirrored_as_the_file_says(
 
 
 @pytest.mark.slow
-def test_a_live_source_drops_old_frames_and_is_opened_again(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    """The caller is busy with one of the first connection's frames until the second has ended."""
+def test_a_live_source_is_opened_again(tmp_path: Path) -> None:
     contents = [
         write_video(tmp_path / f"{left}.mkv", [tomato(left)] * 20).read_bytes() for left in (4, 30)
     ]
-    losses = threading.Semaphore(0)
-    monkeypatch.setattr(video, "log_state", lambda text, *_: "lost" in text and losses.release())
     with camera(*contents) as address, contextlib.closing(follow_frames(address)) as frames:
-        assert next(frames).number < 20
-        assert [losses.acquire(timeout=LIMIT_S) for _ in contents] == [True, True]
-        newest = next(frames)
+        read = list(itertools.islice(frames, 40))
 
-    assert newest.number == 39
-    np.testing.assert_array_equal(newest.pixels, tomato(30))
+    assert [frame.number for frame in read] == list(range(40))
+    np.testing.assert_array_equal(read[-1].pixels, tomato(30))
+
+
+@pytest.mark.timed
+def test_a_site_that_degrades_answers_a_still_scene_with_carried_boxes(
+    models: dict[str, Path], tmp_path: Path
+) -> None:
+    content = write_video(tmp_path / "still.mkv", [tomato()] * 10).read_bytes()
+    limits = RequestLimits(deadline_s=LIMIT_S, allowance=Allowance(degrades=True))
+
+    def answer(count: int, **options: bool) -> list[dict[str, object]]:
+        with (
+            camera(content) as address,
+            contextlib.closing(answer_frames(client, address, options)) as answers,
+        ):
+            return [answered.to_line() for answered in itertools.islice(answers, count)]
+
+    with (
+        serving(replace(device_config(models), limits=limits)) as node,
+        Client(node.address) as client,
+    ):
+        first, *others = answer(10)
+        (exact,) = answer(1, exact=True)
+
+    assert [line["frame"] for line in others] == list(range(1, 10))
+    assert (first["exact"], exact["exact"], "age_s" in first) == (True, True, False)
+    carried = others[0]
+    assert (carried["status"], carried["exact"]) == ("ok", False)
+    assert (carried["reused"], carried["produced_by"]) == ("carried", "carried")
+    assert (carried["carried_from"], carried["age_s"]) == (0, carried["at_s"])
+    assert carried["objects"] == first["objects"]
+
+
+@pytest.mark.timed
+def test_frames_beyond_the_rate_are_left_out(device: str, tmp_path: Path) -> None:
+    path = write_video(tmp_path / "fast.mkv", [tomato()] * 13, Fraction(30))
+    with Client(device) as client:
+        answers = answer_frames(client, str(path), {"deadline_s": LIMIT_S}, frames_per_s=10)
+        assert [frame.number for frame, _ in answers] == [0, 3, 6, 9, 12]
 
 
 def test_a_source_that_cannot_be_read_is_an_error_without_its_password(tmp_path: Path) -> None:

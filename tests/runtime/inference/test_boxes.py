@@ -7,7 +7,7 @@ import pytest
 
 from drlctl.runtime.artifacts.reading import Reading
 from drlctl.runtime.errors import InvalidTensor
-from drlctl.runtime.inference.boxes import LAYOUTS, find_objects, match_objects
+from drlctl.runtime.inference.boxes import LAYOUTS, compute_f1, find_objects, match_objects
 
 SIZE = (64, 128)
 SIDES = np.array([128, 64, 128, 64])
@@ -131,3 +131,16 @@ def test_other_answers_are_refused(layout: str, outputs: list[np.ndarray]) -> No
     """The message has the expected layout."""
     with pytest.raises(InvalidTensor, match=f"a detector with the layout {layout} returns"):
         objects(layout, outputs)
+
+
+@pytest.mark.parametrize(("min_confidence", "f1"), [(0.25, 4 / 7), (0.5, 2 / 3), (0.95, 1)])
+def test_f1_counts_only_objects_and_pairs_of_some_confidence(
+    min_confidence: float, f1: float
+) -> None:
+    def place(*objects: tuple[int, float]) -> np.ndarray:
+        return np.float32([[left, 0, left + 1, 1, 0, confidence] for left, confidence in objects])
+
+    found = place((0, 0.9), (2, 0.3), (4, 0.3))
+    expected = place((0, 0.3), (2, 0.3), (6, 0.3), (8, 0.9))
+    assert compute_f1(found, expected, min_confidence) == pytest.approx(f1)
+    assert compute_f1(found[:0], expected[:0], min_confidence) == 1

@@ -11,6 +11,7 @@ from drlctl.runtime.core.policy import RequestLimits
 from drlctl.runtime.energy.model import RadioPower, RadioStates
 from drlctl.runtime.messages import Cancel, StartEpisode
 from drlctl.runtime.messages.goals import DeviceGoals
+from drlctl.runtime.messages.requests import MAX_CARRY_CREDITS
 from drlctl.runtime.transport import tcp_model
 from drlctl.site.site_config import read_limits
 from tests.support.core.devices import ON_DEVICE, ON_EDGE, outcome_in
@@ -128,6 +129,46 @@ def test_unfinished_requests_count_towards_the_cap_on_degraded_responses() -> No
     device.handle(result_for(3, 1.0))
     balance = device.ledger.balance
     assert (balance.degraded.total, balance.responses.total, device.ledger.has_news) == (1, 4, True)
+
+
+def ask_for_credits(device: DeviceMachine, request_id: int, **fields: object) -> int | None:
+    device.handle(submit(request_id, 1.0, ON_DEVICE, **{"num_carried": 0} | fields))
+    return outcome_in(device.handle(computed(request_id, 1.0, 1.0, [LOGITS]))).carry_credits
+
+
+@pytest.mark.parametrize(
+    ("techniques", "fields", "may_carry"),
+    [
+        ("['all']", {}, True),
+        ("['all']", {"exact": True}, False),
+        ("['all']", {"num_carried": None}, False),
+        ("['int8']", {}, False),
+        ("[]", {}, False),
+    ],
+)
+def test_only_graceful_degradation_allows_carrying(
+    techniques: str, fields: dict[str, object], *, may_carry: bool
+) -> None:
+    device = make_device(limits=read_limits(f"lossy.under_pressure = {techniques}"))
+    assert ask_for_credits(device, 0, **fields) == (MAX_CARRY_CREDITS if may_carry else None)
+
+
+def test_streams_that_carry_all_they_may_share_the_cap_and_keep_to_it() -> None:
+    device = make_device(
+        limits=read_limits("lossy.under_pressure = ['all']\nlossy.max_share = 0.6")
+    )
+    unreported = dict.fromkeys("abc", 0)
+    carried = dict.fromkeys("abc", 0)
+    for request_id, stream in enumerate("abc" * 30):
+        unreported[stream] = ask_for_credits(
+            device, request_id, stream=stream, num_carried=unreported[stream]
+        )
+        carried[stream] += unreported[stream]
+        num_carried = sum(carried.values())
+        assert num_carried <= 0.6 * (num_carried + request_id + 1)
+
+    assert min(carried.values()) > 30
+    assert device.ledger.balance.degraded.total == num_carried - sum(unreported.values())
 
 
 def test_an_episode_begins_with_an_idle_radio() -> None:

@@ -1,0 +1,160 @@
+"""The rate at which a live source may send frames.
+
+Cameras that share a device, a link or a server do not know of each other, but their requests wait
+in the same queues. So each raises its rate while its requests wait less than it tolerates, and
+lowers it otherwise. A slower camera tolerates more, which makes the rates converge.
+Source: Kumar et al., "Swift: delay is simple and effective for congestion control in the
+datacenter", SIGCOMM 2020, whose target delay also grows as a flow's share shrinks.
+
+A long round trip or a slow model is no reason to send less, because neither makes a queue.
+"""
+
+from __future__ import annotations
+
+import math
+from collections import deque
+
+from drlctl.runtime.messages import ANSWERED, Outcome
+
+MAX_IN_FLIGHT = 16
+"""Enough for 30 frames a second over a round trip of half a second."""
+MIN_RATE_PER_S, MAX_RATE_PER_S = 0.2, 200.0
+BURST_S = 0.1
+"""Unused room is kept for this long, because frames arrive unevenly."""
+SLACK_SHARE, SERVICE_SHARE, MAX_WAIT_S = 0.5, 0.5, 0.25
+"""The wait that a camera tolerates at one frame a second.
+
+It is a share of the time that the SLO leaves, up to MAX_WAIT_S, beyond which a queue only makes
+detections older. If the SLO leaves too little, it is a share of the latency without queues.
+"""
+FAIRNESS = 0.75
+"""The tolerated wait falls with this power of the rate."""
+GAIN, MAX_EXCESS = 0.1, 3.0
+"""One response changes the rate by GAIN times its wait's relative distance from the tolerated one.
+
+A distance counts up to MAX_EXCESS, so that one slow response does not stop a camera.
+"""
+IDLE_SHARE, IDLE_GAIN, MAX_IDLE = 0.2, 0.03, 10
+"""Each further response in a row that has hardly waited adds to the gain, to fill new room soon."""
+NUM_TRANSFERS = 100
+"""The number of recent transfers from which a link's time without a queue is taken."""
+
+
+class FramePacer:
+    """A token bucket whose rate follows the waits of one source's requests.
+
+    Until the first outcome, one frame may be in flight.
+    """
+
+    def __init__(self) -> None:
+        self.rate_per_s = math.inf
+        self.service_s = 0.0
+        """The latency of the last response, without its waits."""
+        self._compute_s = 0.0
+        """Its longest computation."""
+        self._computed_at_s = -math.inf
+        """The end of that computation, without the time on links."""
+        self._slack_s = 0.0
+        """The wait that its SLO leaves room for. It may be negative."""
+        self._patience_s = math.inf
+        """The time after which a request no longer holds back the next ones."""
+        self._limit = 1
+        self._tokens = 1.0
+        self._filled_at_s = -math.inf
+        self._sent_at_s: dict[int, float] = {}
+        """The frames in flight, by number."""
+        self._has_refused = False
+        """Whether the rate has held a frame back since the last outcome."""
+        self._num_idle = 0
+        self._has_met_queue = False
+        self._transfers: deque[tuple[int, float]] = deque(maxlen=NUM_TRANSFERS)
+        """Bytes and seconds."""
+
+    def admit(self, number: int, at_s: float, *, is_urgent: bool = False) -> bool:
+        """Whether there is room for a frame, which then counts as sent.
+
+        An urgent one may take the room of the next frame.
+        """
+        if at_s > self._filled_at_s:
+            self._tokens += (at_s - self._filled_at_s) * self.rate_per_s
+            self._tokens = min(self._tokens, 1 + BURST_S * self.rate_per_s)
+            self._filled_at_s = at_s
+
+        awaited = [
+            sent_s for sent_s in self._sent_at_s.values() if at_s - sent_s < self._patience_s
+        ]
+        turn_in_s = self._predict_turn_s(awaited) - at_s
+        if len(self._sent_at_s) >= MAX_IN_FLIGHT or turn_in_s > max(self._slack_s, BURST_S / 2):
+            return False
+        if self._tokens + is_urgent < 1 or len(awaited) >= self._limit + is_urgent:
+            self._has_refused = True
+            return False
+
+        self._tokens -= 1
+        self._sent_at_s[number] = at_s
+        return True
+
+    def _predict_turn_s(self, sent_at_s: list[float]) -> float:
+        """When the frames in flight will have been computed, if they have to take turns."""
+        turn_s = self._computed_at_s
+        for sent_s in sent_at_s:
+            turn_s = max(turn_s, sent_s) + self._compute_s
+        return turn_s
+
+    def follow(self, number: int, outcome: Outcome | None) -> None:
+        """Take in the end of a frame's request. It has no outcome if the device is unreachable."""
+        sent_at_s = self._sent_at_s.pop(number)
+        if outcome is None or outcome.status not in (*ANSWERED, "deadline", "overload"):
+            return  # it tells nothing about queues
+
+        if self.rate_per_s == math.inf:
+            self.rate_per_s = 1 / max(outcome.latency_s, 1 / MAX_RATE_PER_S)
+            self._tokens = 1.0
+
+        if outcome.status not in ANSWERED:
+            self._adjust_rate(math.inf)
+        elif outcome.reused == "no":
+            waited_s = self._measure_wait_s(outcome)
+            self.service_s = outcome.latency_s - waited_s
+            self._compute_s = max(outcome.breakdown.compute_s)
+            self._computed_at_s = sent_at_s + sum(outcome.breakdown.queue_s) + self._compute_s
+            self._slack_s = min(SLACK_SHARE * (outcome.deadline_s - self.service_s), MAX_WAIT_S)
+            self._adjust_rate(waited_s / self._find_tolerance_s())
+
+        usual_s = self.service_s + self._find_tolerance_s()
+        self._limit = math.ceil(self.rate_per_s * usual_s) + 1
+        self._patience_s = max(outcome.deadline_s, 2 * outcome.latency_s, 1.0)
+
+    def _measure_wait_s(self, outcome: Outcome) -> float:
+        """The time in the queues of nodes and links.
+
+        A link's queue is invisible. It is taken as the time beyond the fastest recent transfer,
+        which is scaled up if that was smaller.
+        """
+        size = outcome.link_bytes[0] + 1
+        transfer_s = max(0.0, sum(outcome.breakdown.transfer_s))
+        if transfer_s:
+            self._transfers.append((size, transfer_s))
+
+        scaled_s = (other_s * max(1.0, size / other) for other, other_s in self._transfers)
+        in_links_s = max(0.0, transfer_s - min(scaled_s, default=0.0))
+        return sum(outcome.breakdown.queue_s) + in_links_s
+
+    def _find_tolerance_s(self) -> float:
+        at_one_per_s = max(self._slack_s, SERVICE_SHARE * self.service_s, 1e-3)
+        return at_one_per_s / self.rate_per_s**FAIRNESS
+
+    def _adjust_rate(self, wait: float) -> None:
+        """`wait` is a multiple of the tolerated one. A rate that is not used up does not grow."""
+        self._num_idle = min(self._num_idle + 1, MAX_IDLE) if wait < IDLE_SHARE else 0
+        self._has_met_queue |= wait > 1
+        if wait < IDLE_SHARE and not self._has_met_queue:  # a first response is often slow
+            self.rate_per_s = max(self.rate_per_s, 1 / max(self.service_s, 1 / MAX_RATE_PER_S))
+
+        if wait > 1:
+            slower = self.rate_per_s * math.exp(-GAIN * min(wait - 1, MAX_EXCESS))
+            self.rate_per_s = max(slower, MIN_RATE_PER_S)
+        elif self._has_refused:
+            faster = self.rate_per_s * math.exp((GAIN + IDLE_GAIN * self._num_idle) * (1 - wait))
+            self.rate_per_s = min(faster, MAX_RATE_PER_S)
+        self._has_refused = False

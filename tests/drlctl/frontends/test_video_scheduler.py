@@ -1,0 +1,225 @@
+"""Tests of the decisions for live frames, in virtual time."""
+
+from __future__ import annotations
+
+import heapq
+import itertools
+import math
+import random
+from collections import Counter
+from collections.abc import Callable
+from dataclasses import dataclass, field
+from functools import partial
+
+import numpy as np
+import pytest
+from msgspec.structs import replace
+
+from drlctl.frontends.video.scheduler import MAX_AGE_S, FrameScheduler, FrameVerdict
+from drlctl.runtime.messages import Breakdown, Outcome
+
+SLO_S = 0.3
+STILL = np.zeros((32, 32), np.float32)
+ON_TIME = Outcome(request_id=0, status="ok", latency_s=0.05, deadline_s=SLO_S, carry_credits=300)
+
+
+@dataclass
+class Camera:
+    """Ten frames a second."""
+
+    scheduler: FrameScheduler = field(default_factory=FrameScheduler)
+    arrivals_s: list[float] = field(default_factory=list)
+    sent: list[int] = field(default_factory=list)
+    verdicts: list[FrameVerdict] = field(default_factory=list)
+    waits_s: list[float] = field(default_factory=list)
+
+    def count(self, action: str) -> int:
+        return sum(verdict.action == action for verdict in self.verdicts)
+
+
+@dataclass
+class Site:
+    """Cameras behind one link and one worker, which both serve in the order of arrival."""
+
+    num_cameras: int = 1
+    compute_s: float = 0.02
+    sending_s: float = 0.001
+    round_trip_s: float = 0.01
+    slo_s: float = SLO_S
+    credits: int | None = 300
+    thumbnail: np.ndarray | None = None
+
+    def run(self, duration_s: float) -> list[Camera]:
+        self._events: list[tuple[float, int, Camera, Callable[[float], None]]] = []
+        self._order = itertools.count()
+        self._random = random.Random(0)
+        self._link_free_s = self._worker_free_s = 0.0
+        self.latencies_s: list[float] = []
+
+        cameras = [Camera() for _ in range(self.num_cameras)]
+        for camera in cameras:
+            self._plan(self._random.random(), camera, partial(self._film, camera))
+
+        while (event := heapq.heappop(self._events))[0] < duration_s:
+            now_s, _, camera, act = event
+            act(now_s)
+            before_s = camera.scheduler.wake_at_s
+            for verdict in camera.scheduler.take_verdicts(now_s):
+                camera.verdicts.append(verdict)
+                camera.waits_s.append(now_s - camera.arrivals_s[verdict.number])
+            if camera.scheduler.wake_at_s not in (before_s, math.inf):
+                self._plan(camera.scheduler.wake_at_s, camera, lambda _: None)
+        return cameras
+
+    def _plan(self, at_s: float, camera: Camera, act: Callable[[float], None]) -> None:
+        heapq.heappush(self._events, (at_s, next(self._order), camera, act))
+
+    def _film(self, camera: Camera, now_s: float) -> None:
+        self._plan(now_s + self._random.gauss(0.1, 0.001), camera, partial(self._film, camera))
+        number = len(camera.arrivals_s)
+        camera.arrivals_s.append(now_s)
+        if not camera.scheduler.add_frame(number, now_s, self.thumbnail):
+            return
+
+        camera.sent.append(number)
+        self._link_free_s = max(self._link_free_s, now_s) + self.sending_s
+        queue_s = max(0.0, self._worker_free_s - self._link_free_s)
+        self._worker_free_s = self._link_free_s + queue_s + self.compute_s
+        latency_s = self._worker_free_s + self.round_trip_s - now_s
+        self.latencies_s.append(latency_s)
+        breakdown = Breakdown(
+            queue_s=(0.0, queue_s, 0.0),
+            compute_s=(0.0, self.compute_s, 0.0),
+            transfer_s=(latency_s - queue_s - self.compute_s, 0.0),
+        )
+        outcome = Outcome(
+            request_id=0,
+            status="ok" if latency_s <= self.slo_s else "late",
+            latency_s=latency_s,
+            deadline_s=self.slo_s,
+            breakdown=breakdown,
+            carry_credits=self.credits,
+        )
+        self._plan(
+            now_s + latency_s, camera, lambda _: camera.scheduler.add_outcome(number, outcome)
+        )
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    "site",
+    [Site(8), Site(32), Site(8, compute_s=0.001, sending_s=0.04), Site(8, compute_s=0.06)],
+    ids=["server", "crowded server", "link", "device"],
+)
+def test_cameras_share_a_bottleneck_fairly_and_keep_it_busy_without_missing(site: Site) -> None:
+    cameras = site.run(40.0)
+    rates_per_s = [sum(number >= 100 for number in camera.sent) / 29.5 for camera in cameras]
+    assert sum(rates_per_s) * max(site.compute_s, site.sending_s) > 0.85
+    assert min(rates_per_s) > 0.5 * max(rates_per_s)
+    assert np.mean(np.array(site.latencies_s[len(site.latencies_s) // 4 :]) > SLO_S) < 0.01
+
+    for camera in cameras:
+        assert [one.number for one in camera.verdicts] == list(range(len(camera.verdicts)))
+        assert camera.count("own") + camera.count("carry") == len(camera.verdicts) > 380
+        assert max(camera.waits_s[10:]) < SLO_S
+
+
+@pytest.mark.parametrize("slo_s", [0.3, 0.4, 2.0])
+def test_a_long_round_trip_is_filled_with_exact_frames(slo_s: float) -> None:
+    (camera,) = Site(round_trip_s=0.3, slo_s=slo_s, credits=None).run(12.0)
+    assert camera.count("own") > 0.85 * len(camera.verdicts)
+    assert camera.count("own") + camera.count("drop") == len(camera.verdicts)
+
+
+@pytest.mark.parametrize(("compute_s", "slo_s"), [(0.15, 0.3), (0.6, 1.0)])
+def test_a_slow_device_is_busy_and_on_time(compute_s: float, slo_s: float) -> None:
+    site = Site(compute_s=compute_s, slo_s=slo_s, credits=None)
+    (camera,) = site.run(30.0)
+    assert max(site.latencies_s) <= slo_s
+    assert camera.count("own") * compute_s > 0.8 * 30
+
+
+def test_late_responses_are_carried_to_frames_that_are_on_time() -> None:
+    (camera,) = Site(round_trip_s=0.45).run(10.0)
+    assert Counter(one.number - one.source for one in camera.verdicts[50:]).keys() == {3}
+    assert max(camera.waits_s[10:]) < SLO_S
+
+
+def test_a_frame_waits_for_a_later_detection_that_is_nearer() -> None:
+    (camera,) = Site(compute_s=0.3, slo_s=1.0).run(20.0)
+    distances = Counter(one.number - one.source for one in camera.verdicts[50:])
+    assert distances[-1] > 30
+    assert max(distances) <= 2
+
+
+def test_a_still_scene_is_detected_once_a_second_and_answered_at_once() -> None:
+    (camera,) = Site(thumbnail=STILL).run(10.0)
+    assert set(np.diff(camera.sent)) <= {10, 11}
+    assert camera.count("carry") == len(camera.verdicts) - len(camera.sent)
+    assert max(camera.waits_s) < 0.05
+
+
+def test_no_more_frames_are_carried_than_the_device_allows() -> None:
+    (camera,) = Site(compute_s=0.4, credits=1, slo_s=1.0).run(20.0)
+    assert 0.9 * len(camera.sent) < camera.count("carry") <= len(camera.sent)
+    assert camera.count("expire") == 0
+
+
+def begin() -> FrameScheduler:
+    """A scheduler whose frame 0, at 0 s, has been detected and answered."""
+    scheduler = FrameScheduler()
+    assert scheduler.add_frame(0, 0.0, STILL)
+    scheduler.add_outcome(0, ON_TIME)
+    assert scheduler.take_verdicts(0.05) == [(0, "own", 0)]
+    return scheduler
+
+
+def test_boxes_expire_on_time_when_no_response_comes() -> None:
+    scheduler = begin()
+    verdicts = []
+    for number in range(1, 50):
+        scheduler.add_frame(number, number / 10)
+        verdicts += scheduler.take_verdicts(number / 10)
+
+    num_carried = round(10 * MAX_AGE_S)
+    assert [one.action for one in verdicts[:45]] == ["carry"] * num_carried + ["expire"] * 15
+
+
+def test_a_failed_frame_is_carried_and_its_report_is_repeated() -> None:
+    scheduler = begin()
+    assert not scheduler.add_frame(1, 0.1, STILL)
+    assert scheduler.take_verdicts(0.1) == [(1, "carry", 0)]
+    assert scheduler.add_frame(2, 0.2, STILL + 9)
+    assert scheduler.get_num_carried(2) == 1
+
+    scheduler.add_outcome(2, None)
+    assert scheduler.take_verdicts(0.45) == [(2, "carry", 0)]
+    assert scheduler.add_frame(3, 0.5, STILL + 9)
+    assert scheduler.get_num_carried(3) == 2
+
+
+@pytest.mark.parametrize(("at_s", "action", "source"), [(0.2, "carry", 0), (0.4, "own", 1)])
+def test_the_full_model_is_preferred_to_a_smaller_one_for_a_while(
+    at_s: float, action: str, source: int
+) -> None:
+    scheduler = begin()
+    assert scheduler.add_frame(1, at_s)
+    scheduler.add_outcome(1, ON_TIME, is_reduced=True)
+    assert scheduler.take_verdicts(at_s + 0.05) == [(1, action, source)]
+
+
+def test_nothing_is_carried_across_a_cut() -> None:
+    scheduler = begin()
+    assert scheduler.add_frame(1, 0.1, STILL, is_cut=True)
+    assert not scheduler.add_frame(2, 0.2, STILL)
+    assert scheduler.take_verdicts(0.35) == []
+    assert scheduler.take_verdicts(0.45) == [(1, "expire", None), (2, "expire", None)]
+
+
+def test_carrying_ends_when_a_release_turns_degradation_off() -> None:
+    scheduler = begin()
+    assert scheduler.add_frame(1, 0.1)
+    assert not scheduler.add_frame(2, 0.2, is_stale=True)
+    scheduler.add_outcome(1, replace(ON_TIME, carry_credits=None))
+    assert scheduler.take_verdicts(0.2) == [(1, "own", 1), (2, "drop", None)]
+    assert scheduler.list_needed() == set()
