@@ -205,7 +205,7 @@ def test_video(
     added = run_here("models", "add", str(write_detector(tmp_path)), *options, cwd=tmp_path)
     assert added.returncode == 0, added.stderr
     draw_frames(tmp_path / "FRAMES")
-    golden, fixed, _ = run("study video FRAMES DETECTOR", "")["rows"]
+    golden, fixed = run("study video FRAMES DETECTOR", "")["rows"]
     assert (fixed["settings"], fixed["accuracy"]) == (["DETECTOR at 16x16, 1 in 2"], 1)
     assert 0 < fixed["cost"]["uplink_bytes"] < golden["cost"]["uplink_bytes"] / 2
 

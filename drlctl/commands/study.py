@@ -191,10 +191,7 @@ def video(
     source: Annotated[
         str,
         typer.Argument(
-            help=(
-                "A folder with the images of one camera; or with the extra `video` a video file, a"
-                " stream or a camera."
-            )
+            help="A video file, a stream, a camera, or a folder with the images of one camera."
         ),
     ],
     targets: Annotated[
@@ -231,10 +228,11 @@ def video(
 
     Live nodes process every frame at four resolutions. The golden setting is the first model on
     every frame in full resolution, and accuracy is agreement with its objects, so you need no
-    labels. The first half of the frames chooses a setting, and the second tests it.
+    labels. Skipped frames get carried boxes, as with --degrade. The first half of the frames
+    chooses a setting, and the second tests it. Needs the extra `video`.
     """
     from drlctl.envs.scenario import load_scenario
-    from drlctl.experiments.studies.video.frames import encode_frames
+    from drlctl.experiments.studies.video.frames import encode_frames, find_motion
     from drlctl.experiments.studies.video.run import analyse_frames, compare_settings
     from drlctl.runtime.models.build import ensure_models
     from drlctl.workflows.profiles.profiling import adapt_to_model
@@ -248,9 +246,11 @@ def video(
     with ProgressLine() as progress:
         model_dirs = ensure_models(given.models, progress)
         chosen = adapt_to_model(chosen, given.models[0], progress)
-        responses = analyse_frames(encode_frames(source, count), model_dirs, chosen, tier, progress)
+        frames = encode_frames(source, count)
+        fields = find_motion(frames)
+        responses = analyse_frames(frames, model_dirs, chosen, tier, progress)
     show_run(
-        compare_settings(responses, chosen, target, cost, root=out, run_name=name),
+        compare_settings(responses, fields, chosen, target, cost, root=out, run_name=name),
         wide=wide,
         as_json=as_json,
     )

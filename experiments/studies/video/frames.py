@@ -15,7 +15,9 @@ from PIL import Image
 from drlctl.runtime.errors import InvalidDataset
 from drlctl.runtime.host.passwords import hide_password
 from drlctl.runtime.media.images import find_images, read_image
+from drlctl.runtime.media.motion import MotionEstimator
 from drlctl.runtime.media.video import is_video, read_frames
+from drlctl.runtime.media.video_image import VideoImage
 
 MIN_FRAMES = 16
 DIVISORS = (1, 2, 4, 8)
@@ -52,6 +54,16 @@ def encode_frames(source: str, count: int) -> FramesBySize:
             " the frames of one camera"
         )
     return frames
+
+
+def find_motion(frames: FramesBySize) -> list[np.ndarray | None]:
+    """The motion field up to each frame, as in `Motion`. Raises MissingExtra."""
+    estimator = MotionEstimator()
+    import av
+
+    images = (read_image(file.data, "RGB") for file in next(iter(frames.values())))
+    decoded = (av.VideoFrame.from_ndarray(np.asarray(image), "rgb24") for image in images)
+    return [estimator.follow(VideoImage(frame)).field for frame in decoded]
 
 
 def _read_images(source: str) -> Generator[Image.Image]:

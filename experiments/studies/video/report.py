@@ -2,8 +2,7 @@
 
 A setting is a model, a resolution, and an interval between the frames that are analysed. The golden
 setting analyses every frame with the first model in full resolution, and its objects count as the
-truth. The target is the least F1 score against those. A strategy keeps one setting, or chooses anew
-from time to time (strategies.py).
+truth. The target is the least F1 score against those.
 """
 
 from __future__ import annotations
@@ -13,7 +12,7 @@ from collections.abc import Sequence
 import msgspec
 
 from drlctl.experiments.output.report import Grid, Report, Section, Sheet, Text
-from drlctl.experiments.studies.video.strategies import StrategyRow
+from drlctl.experiments.studies.video.settings import SettingRow
 
 VIDEO_NAME = "video.json"
 
@@ -23,13 +22,10 @@ class VideoRun(msgspec.Struct, frozen=True, kw_only=True):
 
     conditions: tuple[str, ...] = ()
     emulation: tuple[str, ...]
-    ranking: tuple[StrategyRow, ...] = ()
+    ranking: tuple[SettingRow, ...] = ()
     """Every setting on the first half of the frames, the best first."""
-    rows: tuple[StrategyRow, ...]
-    """The strategies on the second half.
-
-    The first is the golden setting, and the second the best of the ranking.
-    """
+    rows: tuple[SettingRow, ...]
+    """The golden setting and the best of the ranking, on the second half."""
 
 
 def make_video_report(run: VideoRun) -> Report:
@@ -60,7 +56,7 @@ def make_video_report(run: VideoRun) -> Report:
     return Report("Frame rate and resolution of a camera", sections)
 
 
-def _make_table(title: str, name: str, rows: Sequence[StrategyRow]) -> Section:
+def _make_table(title: str, name: str, rows: Sequence[SettingRow]) -> Section:
     header = (title, "F1", "on target", "energy mJ", "uplink kB", "compute ms", "size, frames")
     cells = tuple(
         (

@@ -16,11 +16,11 @@ from drlctl.experiments.results.runs import RunFolder, create_run
 from drlctl.experiments.running.device_session import open_device_session
 from drlctl.experiments.studies.video.frames import JPEG_QUALITY, FramesBySize
 from drlctl.experiments.studies.video.report import VIDEO_NAME, VideoRun
-from drlctl.experiments.studies.video.strategies import (
-    NUM_CANDIDATES,
+from drlctl.experiments.studies.video.settings import (
     Analysis,
     CameraTuner,
     CostName,
+    Fields,
     FrameCost,
 )
 from drlctl.runtime.artifacts.manifest import Manifest, load_manifest
@@ -108,6 +108,7 @@ def _analyse(
 
 def compare_settings(
     predictions: dict[str, list[Analysis]],
+    fields: Fields,
     scenario: Scenario,
     target: float,
     cost: CostName,
@@ -115,13 +116,13 @@ def compare_settings(
     root: Path,
     run_name: str | None,
 ) -> RunFolder:
-    """Rank the settings on the first half of the frames, and test the strategies on the second.
+    """Rank the settings on the first half of the frames, and test the best on the second.
 
     The results go into video.json in a new run folder.
 
     Raises InvalidInput if a half has no object, because every setting would then look right.
     """
-    tuner = CameraTuner(predictions, target, cost)
+    tuner = CameraTuner(predictions, fields, target, cost)
     golden = predictions[tuner.golden.view]
     first = range(len(golden) // 2)
     second = range(len(first), len(golden))
@@ -133,11 +134,12 @@ def compare_settings(
     if not all(counts):
         raise InvalidInput(f"{found}; give a recording with objects in both, or raise --count")
 
-    ranking = tuner.rank(tuner.settings, first)
+    ranking = tuner.rank(first)
     results = VideoRun(
         conditions=(
             f"{found}; F1 is the agreement with these, not with the truth",
             f"target: F1 {target:g} at the least {cost}; one recording gives no intervals",
+            "a frame that is not analysed gets the last boxes, carried by the video's motion",
             (
                 "costs are means per frame of the camera, which sends JPEG files of quality"
                 f" {JPEG_QUALITY}; the device's energy is MODELLED"
@@ -145,13 +147,11 @@ def compare_settings(
         ),
         emulation=tuple(scenario.topology.describe_emulation()),
         ranking=tuple(
-            tuner.score_fixed(str(place), setting, first)
-            for place, setting in enumerate(ranking, 1)
+            tuner.score(str(place), setting, first) for place, setting in enumerate(ranking, 1)
         ),
         rows=(
-            tuner.score_fixed("golden", tuner.golden, second),
-            tuner.score_fixed("fixed", ranking[0], second),
-            tuner.score_retuned(ranking[:NUM_CANDIDATES], second),
+            tuner.score("golden", tuner.golden, second),
+            tuner.score("fixed", ranking[0], second),
         ),
     )
     run = create_run(root, scenario, seeds=[0], name=run_name)

@@ -15,9 +15,9 @@ from drlctl.envs.scenario import Scenario
 from drlctl.experiments.output.terminal import print_report
 from drlctl.experiments.results.runs import RunFolder
 from drlctl.experiments.studies.reports import write_report
-from drlctl.experiments.studies.video.frames import encode_frames
+from drlctl.experiments.studies.video.frames import encode_frames, find_motion
 from drlctl.experiments.studies.video.run import analyse_frames, compare_settings
-from drlctl.experiments.studies.video.strategies import (
+from drlctl.experiments.studies.video.settings import (
     Analysis,
     CameraSetting,
     CameraTuner,
@@ -28,26 +28,31 @@ from drlctl.runtime.host.progress import ignore_progress
 from tests.support.experiments.camera import draw_frames
 
 PLAIN = Scenario(name="plain")
+STILL = [np.zeros((1, 1, 2), np.float32)] * 400
 
 
 def make_predictions(
     places: Sequence[Sequence[int]], num_bytes: float = 100, compute_s: float = 1
 ) -> list[Analysis]:
-    """A prediction for each frame, with an object at each of its places."""
+    """A prediction for each frame, with an object at each of its places, of 500 in a row."""
     cost = FrameCost(0.0, num_bytes, compute_s)
     return [
-        Analysis(np.float32([[x, 0, x + 1, 1, 0, 0.9] for x in frame]).reshape(-1, 6), cost)
+        Analysis(
+            np.float32([[x / 500, 0, (x + 1) / 500, 1, 0, 0.9] for x in frame]).reshape(-1, 6), cost
+        )
         for frame in places
     ]
 
 
 def compare(root: Path, **predictions: list[Analysis]) -> RunFolder:
-    return compare_settings(predictions, PLAIN, 0.9, "bytes", root=root, run_name=None)
+    return compare_settings(predictions, STILL, PLAIN, 0.9, "bytes", root=root, run_name=None)
 
 
 def test_empty_frames_do_not_hide_missed_objects() -> None:
-    tuner = CameraTuner({"full": make_predictions([[0], [0, 1, 2], *[[]] * 8])}, 0.9, "bytes")
-    row = tuner.score_fixed("", CameraSetting("full", 2), range(10))
+    tuner = CameraTuner(
+        {"full": make_predictions([[0], [0, 1, 2], *[[]] * 8])}, STILL, 0.9, "bytes"
+    )
+    row = tuner.score("", CameraSetting("full", 2), range(10))
     assert (row.accuracy, row.holds, row.cost.uplink_bytes) == (2 * 2 / (2 + 4), False, 50)
 
 
@@ -60,24 +65,40 @@ def test_the_cheapest_setting_that_reaches_the_target_wins(cost: str, view: str)
         "fast": make_predictions(places, compute_s=0.1),
         "blind": make_predictions([[]] * 30, 1, 0.01),
     }
-    tuner = CameraTuner(predictions, 0.9, cost)
-    assert tuner.rank(tuner.settings, range(30))[0] == (view, 3)
+    tuner = CameraTuner(predictions, STILL, 0.9, cost)
+    assert tuner.rank(range(30))[0] == (view, 3)
 
 
-def test_retuning_follows_a_change_that_a_fixed_setting_misses(
+def test_skipped_frames_get_boxes_that_follow_the_motion_up_to_a_cut() -> None:
+    predictions = {"full": make_predictions([[frame] for frame in range(10)])}
+    fields = [np.float32([[[1 / 500, 0]]])] * 10
+
+    def score() -> float:
+        tuner = CameraTuner(predictions, fields, 0.9, "bytes")
+        return tuner.score("", CameraSetting("full", 10), range(10)).accuracy
+
+    assert score() == 1
+    fields[5] = None
+    assert score() == 2 * 5 / (5 + 10)
+
+
+def test_the_motion_of_a_folder_begins_with_its_second_image(tmp_path: Path) -> None:
+    pytest.importorskip("av", reason="needs the extra `video`")
+    first, still, *others = find_motion(encode_frames(str(draw_frames(tmp_path)), 16))
+    assert (first, np.nanmax(np.abs(still)), len(others)) == (None, 0, 14)
+
+
+def test_a_setting_that_fails_on_the_second_half_is_reported(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    """The object moves only in the last of the two tested windows."""
+    """The object moves only in the last quarter."""
     places = [[max(frame, 300)] for frame in range(400)]
     results, report = write_report(
         compare(tmp_path, full=make_predictions(places), small=make_predictions(places, 10)),
         html=False,
     )
-    _, fixed, retuned = results.rows
+    _, fixed = results.rows
     assert (fixed.settings, fixed.accuracy) == (("small, 1 in 10",), 0.55)
-    assert (retuned.settings, retuned.accuracy) == (("small, 1 in 10", "full, 1 in 1"), 1)
-    trials = 2 * len({0, 3, 5, 6, 9})
-    assert retuned.cost.uplink_bytes == (110 * 100 + (trials + 9) * 10) / 200
     print_report(report)
     assert "MISSES" in capsys.readouterr().out
 
