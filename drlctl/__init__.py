@@ -47,6 +47,7 @@ if TYPE_CHECKING:
     from drlctl.envs.cost.predictor import Predictor
     from drlctl.envs.features.encoder import Encoder
     from drlctl.envs.scenario import Scenario, load_scenario
+    from drlctl.frontends.cameras.iterator import InferredFrame, infer_video
     from drlctl.runtime.errors import DrlctlError, InvalidInput, PeerLost
     from drlctl.runtime.messages import Decision, Observation, Outcome
     from drlctl.workflows.environments import make_live_devices, make_pettingzoo, make_sb3_vec
@@ -60,6 +61,7 @@ __all__ = [
     "make_sb3_vec", "make_live_devices", "make_pettingzoo", "score_task",
     "InferenceSession", "patch_onnxruntime",
     "Client", "AsyncClient", "InferenceResponse", "RequestFailed", "DeadlineMissed", "Overloaded",
+    "infer_video", "InferredFrame",
     "Policy", "Observation", "Decision", "Outcome", "NoDecision",
     "CostModel", "Predictor", "Encoder",
     "DrlctlError", "InvalidInput", "PeerLost",
@@ -95,6 +97,7 @@ _MODULES = {
     ),
     "drlctl.client.client": ("AsyncClient", "Client"),
     "drlctl.client.onnx.session": ("InferenceSession", "patch_onnxruntime"),
+    "drlctl.frontends.cameras.iterator": ("InferredFrame", "infer_video"),
 }
 """The public names by the module that defines them."""
 

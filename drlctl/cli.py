@@ -19,6 +19,7 @@ import typer
 from typer.core import TyperCommand, TyperGroup
 
 from drlctl.commands import (
+    cameras,
     demo,
     doctor,
     down,
@@ -48,7 +49,7 @@ from drlctl.runtime.host.signals import Terminated, raise_on_signal
 GROUPS = {
     "Start here": (up, demo, models, doctor),
     "Deploy": (init, join, token, release, rollback, status, down),
-    "Send requests": (infer, frigate),
+    "Send requests": (infer, cameras, frigate),
     "Train and evaluate": (train, evaluate, profile, fit, study),
 }
 """Heading in `drlctl --help` -> modules of its commands."""
@@ -68,7 +69,7 @@ RENAMED_COMMANDS = {
     "report": "evaluate --report RUN",
 }
 """Commands of earlier versions, and their successors."""
-SERVERS = ("join", "serve", "frigate")
+SERVERS = ("join", "serve", "cameras", "frigate")
 """Commands that serve in their own process, and have a log in place of progress."""
 
 

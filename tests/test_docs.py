@@ -18,6 +18,7 @@ from benchmarks.policies.replay.settings import Replay
 from drlctl.cli import app
 from drlctl.client.inference import LABEL
 from drlctl.envs.scenario import read_scenario
+from drlctl.frontends.cameras.config import load_cameras
 from drlctl.runtime.config.parsing import decode_config
 from drlctl.runtime.profiling.tables.config import TablesFile
 
@@ -40,7 +41,7 @@ FOLDERS = (
     "examples",
 )
 WRITTEN_BY_READERS = {
-    "photos.py", "frugal.py", "edge_first.py", "shop.toml", "phone.toml",
+    "photos.py", "frugal.py", "edge_first.py", "shop.toml", "phone.toml", "cameras.toml",
     "save_samples.py", "classify_video.py",
     "reinforce.py", "train_seeds.py", "trained.py", "plot_results.py",
 }  # fmt: skip
@@ -143,9 +144,13 @@ def test_decisions_are_written_as_the_command_accepts_them() -> None:
 @pytest.mark.slow
 @pages()
 def test_scenarios_are_valid(page: Path, tmp_path: Path) -> None:
-    """Each `toml` block is a scenario or a part of one, a replay, or a description of tables."""
+    """Each `toml` block is a scenario or a part of one, a replay, tables, or cameras."""
     for block in SCENARIO.findall(page.read_text(encoding="utf-8")):
         tables = tomllib.loads(block)
+        if "cameras" in tables:
+            (tmp_path / "cameras.toml").write_text(block, encoding="utf-8")
+            load_cameras(tmp_path / "cameras.toml")
+            continue
         if kind := next(
             (
                 kind

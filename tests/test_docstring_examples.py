@@ -15,8 +15,10 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
+import numpy as np
 import onnxruntime
 import pytest
+from PIL import Image
 
 import drlctl
 from docs.generate.docstrings import split_entries, split_sections, to_line, to_markdown
@@ -25,6 +27,7 @@ from drlctl.client.onnx import offloader, session
 from tests.support.docs import ROOT
 from tests.support.live.processes import up, use_home
 from tests.support.models.onnx_files import COLOURS, write
+from tests.support.models.videos import write_video
 from tests.support.policies.bundles import make_bundle
 
 NEEDS_SITE = re.compile(r"Client\(")
@@ -122,6 +125,8 @@ def folder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     monkeypatch.chdir(tmp_path)
     monkeypatch.setenv("DRLCTL_MODELS", str(tmp_path / "models"))
     shutil.copy(ROOT / "examples" / "seven.png", tmp_path)
+    with Image.open("seven.png") as seven:
+        write_video(tmp_path / "seven.mkv", [np.asarray(seven.convert("RGB"))] * 2)
     save_bundle(make_bundle(), tmp_path / "runs" / "train" / "bundle")
     graph = (
         "(float[1,3,32,32] image) => (float[1,3] scores)"

@@ -129,6 +129,13 @@ with drlctl.Client() as client:
         (drlctl.Client, RequestOptions, drlctl.AsyncClient, drlctl.InferenceResponse),
     ),
     Section(
+        "Video",
+        "`infer_video` yields the frames of [a camera or a recording](../deploy/video.md) with"
+        " their results.",
+        "",
+        (drlctl.infer_video, drlctl.InferredFrame),
+    ),
+    Section(
         "ONNX Runtime",
         "[One changed line](../deploy/python-client.md#offload-an-onnx-runtime-application)"
         " offloads an ONNX Runtime application.",

@@ -40,7 +40,8 @@ def command(
 
     It stops `drlctl up`, `init` and `join`, including their systemd services, which then stay off
     after a reboot. Nodes finish their requests first. To start again, run `drlctl init` or `drlctl
-    join`, with --service if you want one. It also stops the service of `drlctl frigate`.
+    join`, with --service if you want one. It also stops the services of `drlctl cameras` and
+    `drlctl frigate`.
     """
     from drlctl.operate import systemd_units
     from drlctl.runtime.host.platforms import require_posix
@@ -67,6 +68,8 @@ def command(
             "Frigate now sees no objects. To resume, repeat your `drlctl frigate --service`"
             " command, and then restart Frigate."
         )
+    if not uninstall and any(unit.name == "cameras" for unit in units):
+        print_text("To resume the cameras, repeat your `drlctl cameras FILE --service` command.")
     num_stopped = [_stop_commands(each) for each in folders]
 
     if uninstall:

@@ -104,11 +104,11 @@ def command(
 
 
 def _install_service(config: FrigateConfig) -> None:
-    from drlctl.operate.services import check_systemd, make_frigate_unit
+    from drlctl.operate.services import check_systemd, find_frontend_machine, make_frontend_unit
     from drlctl.operate.systemd_units import install
 
     check_systemd()
-    folder = _find_service_folder(config.address)
+    folder, _ = find_frontend_machine(config.address, "--service")
     listen, shared = _resolve_listen(config.listen)
     options = [
         f"--listen={listen}",
@@ -125,29 +125,8 @@ def _install_service(config: FrigateConfig) -> None:
         options.append(f"--accept-models={received}")
         shared.append(received)
 
-    install([make_frigate_unit(folder, options, shared)])
+    install([make_frontend_unit("frigate", folder, options, shared)])
     note("installed drlctl-frigate.service, which starts at each boot; `drlctl down` stops it")
-
-
-def _find_service_folder(address: str) -> Path:
-    """The folder of this host's device, or of the key for the one at `address`.
-
-    Raises InvalidConfig if there is none. The site of `drlctl up` does not last, so it is none.
-    """
-    from drlctl.runtime.errors import InvalidConfig
-    from drlctl.runtime.storage.files import get_machine_dir
-    from drlctl.site.folder import NODE_NAME, get_lasting_site_dir
-    from drlctl.site.machine import read_machine
-
-    for folder in (get_lasting_site_dir() / NODE_NAME, get_machine_dir()):
-        machine = read_machine(folder)
-        has_keys = bool(address) and folder == get_machine_dir()
-        if machine is not None and (machine.membership.tier == "device" or has_keys):
-            return folder.absolute()
-    raise InvalidConfig(
-        "--service needs this user's device on this host, and there is none; first run `drlctl"
-        " join TOKEN --service`, or join as a client and give the device's --address"
-    )
 
 
 def _resolve_listen(listen: str) -> tuple[str, list[Path]]:

@@ -100,7 +100,13 @@ def command(
         ),
     ] = None,
     output: Annotated[
-        Path | None, typer.Option(help="Save the output tensors to this .npz file [default: none].")
+        Path | None,
+        typer.Option(
+            help=(
+                "Save the output tensors to this .npz file. For a recording, write a copy with its"
+                " boxes to this new .mp4, .mov or .mkv file [default: none]."
+            )
+        ),
     ] = None,
     rate: Annotated[
         float | None,
@@ -114,6 +120,12 @@ def command(
             min=1,
             help="Number of requests [default: 2000 with --rate, and all frames of a video].",
             show_default=False,
+        ),
+    ] = None,
+    fps: Annotated[
+        float | None,
+        typer.Option(
+            min=0.001, help="The most frames to answer in a second of video [default: all]."
         ),
     ] = None,
     is_live: Annotated[
@@ -135,7 +147,8 @@ def command(
     Exit code 1 if there is no response.
 
     A video gives one JSON line for each frame, and needs the extra `video`. For a stream or a
-    camera, frames are dropped if the site cannot keep up, and a lost connection is reopened.
+    camera, frames are dropped if the site cannot keep up, and a lost connection is reopened. To
+    leave cameras running, with a live view and MQTT, use `drlctl cameras`.
     """
     from drlctl.client.client import Client
     from drlctl.client.responses import RequestFailed
@@ -158,12 +171,19 @@ def command(
         raise typer.BadParameter(
             "--rate saves no responses; leave out one of the two", param_hint="--output"
         )
-    options["tensors"] = output is not None
+    is_folder = Path(data).is_dir()
+    has_frames = not is_folder and (is_video(data) or is_live is not None)
+    _refuse_unused(rate, output, fps, is_folder=is_folder, has_frames=has_frames)
     with Client(address) as client:
         # `_print_frames` and `_summarise` end the command.
-        if is_video(data) or Path(data).is_dir() or is_live is not None:
-            _refuse_for_frames(rate, output)
-            _print_frames(client, data, options, count, is_live=is_live)
+        if is_folder:
+            _print_frames(_answer_images(client, Path(data), options), count)
+        if has_frames:
+            _print_frames(
+                _answer_frames(client, data, options, fps, output, is_live=is_live), count
+            )
+
+        options["tensors"] = output is not None
         if rate is not None:
             count = count or DEFAULT_COUNT
             _summarise(client.repeat(Path(data), rate, count, **options), count, as_json=as_json)
@@ -180,17 +200,19 @@ def command(
     raise typer.Exit(0 if response.outcome.status in ANSWERED else 1)
 
 
-def _refuse_for_frames(rate: float | None, output: Path | None) -> None:
-    """Raise a usage error if an option is given that does not apply to a video or a folder."""
-    if rate is not None or output is not None:
-        raise typer.BadParameter(
-            "--rate and --output are for a single input, not for a video or folder"
-        )
+def _refuse_unused(
+    rate: float | None, output: Path | None, fps: float | None, *, is_folder: bool, has_frames: bool
+) -> None:
+    """Raise a usage error if an option is given that does not apply to the kind of input."""
+    if rate is not None and (is_folder or has_frames):
+        raise typer.BadParameter("--rate is for a single input; a video has --fps")
+    if output is not None and is_folder:
+        raise typer.BadParameter("--output is for a single input or a recording, not for a folder")
+    if fps is not None and not has_frames:
+        raise typer.BadParameter("--fps is for a video; a single input has --rate")
 
 
-def _print_frames(
-    client: Client, source: str, options: RequestOptions, count: int | None, *, is_live: bool | None
-) -> NoReturn:
+def _print_frames(lines: Generator[dict[str, object]], count: int | None) -> NoReturn:
     """Print a line for each frame until the end or Ctrl-C, and then the totals to stderr."""
     from drlctl.runtime.host.logs import configure
     from drlctl.runtime.messages import ANSWERED
@@ -198,41 +220,54 @@ def _print_frames(
     configure()
     totals = Counter[str]()
     num_late = num_damaged = 0
-    with (
-        contextlib.suppress(KeyboardInterrupt),
-        contextlib.closing(_make_lines(client, source, options, is_live=is_live)) as lines,
-    ):
+    with contextlib.suppress(KeyboardInterrupt), contextlib.closing(lines):
         for line in itertools.islice(lines, count):
             print_line(line)
             if line["status"] not in ANSWERED:
                 totals["failed"] += 1
             elif line["reused"] == "no":
                 totals["computed"] += 1
+            elif line["reused"] == "carried":
+                totals["carried"] += 1
             else:
                 totals["reused"] += 1
             num_late += line["status"] == "late"
             num_damaged += bool(line.get("damaged"))
     damaged = f", {num_damaged} damaged" if num_damaged else ""
+    carried = f" {totals['carried']} carried," if totals["carried"] else ""
     note(
-        f"{totals.total()} frames: {totals['computed']} computed, {totals['reused']} reused,"
-        f" {totals['failed']} failed; {num_late} late{damaged}"
+        f"{totals.total()} frames: {totals['computed']} computed,{carried}"
+        f" {totals['reused']} reused, {totals['failed']} failed; {num_late} late{damaged}"
     )
     raise typer.Exit(1 if totals["failed"] else 0)
 
 
-def _make_lines(
-    client: Client, source: str, options: RequestOptions, *, is_live: bool | None
+def _answer_images(
+    client: Client, folder: Path, options: RequestOptions
 ) -> Generator[dict[str, object]]:
-    """The line of each image of a folder, or of each answered frame of a video."""
     from drlctl.frontends.video.folder import answer_images
+
+    for file, result in answer_images(client, folder, options):
+        yield {"file": str(file), **result.to_line()}
+
+
+def _answer_frames(
+    client: Client,
+    source: str,
+    options: RequestOptions,
+    fps: float | None,
+    copy: Path | None,
+    *,
+    is_live: bool | None,
+) -> Generator[dict[str, object]]:
+    """The line of each answered frame, which also goes into the annotated `copy`."""
+    from drlctl.frontends.cameras.annotated_copy import write_copy
     from drlctl.frontends.video.pipeline import answer_frames
 
-    if Path(source).is_dir():
-        for file, result in answer_images(client, Path(source), options):
-            yield {"file": str(file), **result.to_line()}
-        return
-
-    with contextlib.closing(answer_frames(client, source, options, is_live=is_live)) as answers:
+    answers = answer_frames(client, source, options, frames_per_s=fps, is_live=is_live)
+    if copy is not None:
+        answers = write_copy(answers, copy)
+    with contextlib.closing(answers):
         for answered in answers:
             yield answered.to_line()
 

@@ -48,8 +48,8 @@ def command(
     """Show the status and health of a running site.
 
     Problems come first; if there are any, the exit code is 1. Then it shows whether the SLO can be
-    met, also in an outage, followed by the nodes, links, models and decisions. With --json and
-    --watch, each line is a JSON value with the counts since the start.
+    met, also in an outage, followed by the cameras, nodes, links, models and decisions. With
+    --json and --watch, each line is a JSON value with the counts since the start.
     """
     from drlctl.operate.status import Questions
     from drlctl.operate.status_screen import print_status
@@ -61,11 +61,15 @@ def command(
 
     addresses, keys = ({one: one for one in address}, "") if address else find_processes(site)
     with Context(keys) as context, closing(Questions(context, addresses)) as questions:
+
+        def ask() -> SystemStatus:
+            return questions.ask() if address else _add_cameras(questions.ask())
+
         if watch:
             with suppress(KeyboardInterrupt), pause_progress():
-                _watch(questions.ask, as_json=as_json)
+                _watch(ask, as_json=as_json)
             return
-        status = questions.ask()
+        status = ask()
     guesses = [] if address else _describe_guesses(site)
     if as_json:
         print_json(_as_json(status) | {"guesses": guesses})
@@ -74,6 +78,23 @@ def command(
         for line in ["", *guesses] if guesses else ():
             print_text(line)
     raise typer.Exit(1 if status.problems else 0)
+
+
+def _add_cameras(status: SystemStatus) -> SystemStatus:
+    """The status with the reports of `drlctl cameras` on this host, and their problems."""
+    from drlctl.frontends.cameras.report_files import read_running_reports
+    from drlctl.operate.services import make_frontend_unit
+    from drlctl.operate.systemd_units import is_enabled
+    from drlctl.site.local_nodes import list_machines
+
+    reports = tuple(read_running_reports())
+    problems = [line for report in reports for line in report.describe_problems()]
+    units = [make_frontend_unit("cameras", folder.absolute()) for folder in list_machines()]
+    if not reports and any(map(is_enabled, units)):
+        problems.append(
+            "the service of the cameras is DOWN; `journalctl --unit drlctl-cameras` has the reason"
+        )
+    return msgspec.structs.replace(status, problems=(*status.problems, *problems), cameras=reports)
 
 
 def _describe_guesses(site: Path | None) -> list[str]:

@@ -282,7 +282,7 @@ class _App:
                 " --http",
             )
 
-        if (is_api or request.path == CONTROLS) and _is_from_another_site(request):
+        if (is_api or request.path == CONTROLS) and is_from_another_site(request):
             return error(403, "a web page of another origin may not send requests")
         return None
 
@@ -295,7 +295,7 @@ class _App:
         return is_scrape and hmac.compare_digest(given, self._metrics_token.encode())
 
 
-def _is_from_another_site(request: HttpRequest) -> bool:
+def is_from_another_site(request: HttpRequest) -> bool:
     """Whether a browser has sent the request for a page of another origin.
 
     It would add a password that it remembers.

@@ -18,8 +18,12 @@ from drlctl.operate.restarts import keep_running
 from drlctl.runtime.errors import InvalidConfig
 from drlctl.runtime.host.child import Process
 from drlctl.runtime.keys.keyring import get_keys_dir
-from drlctl.site.folder import NODE_NAME
+from drlctl.runtime.storage.files import get_machine_dir
+from drlctl.site.folder import NODE_NAME, get_lasting_site_dir
+from drlctl.site.machine import Machine, read_machine
 
+FRONTENDS = ("cameras", "frigate")
+"""The commands that can run as services beside a device."""
 START_S = 600.0
 """Longest wait for a process to start, in which it can load large models."""
 HEAD_START_S = 10.0
@@ -42,6 +46,10 @@ class Unit(NamedTuple):
     shared: Sequence[Path] = ()
     variables: Mapping[str, str] = MappingProxyType({})
     """Environment variables of the service."""
+    readable: Sequence[Path] = ()
+    """Further files and folders that it reads."""
+    needs_devices: bool = False
+    """Whether it opens files in /dev, as for a USB camera."""
 
     @property
     def command(self) -> list[str]:
@@ -64,10 +72,10 @@ def make_node_unit(folder: Path) -> Unit:
     return Unit("node", ["join", "--folder", str(folder)], folder)
 
 
-def make_frigate_unit(
-    folder: Path, options: Sequence[str] = (), shared: Sequence[Path] = ()
+def make_frontend_unit(
+    name: str, folder: Path, options: Sequence[str] = (), shared: Sequence[Path] = ()
 ) -> Unit:
-    """`drlctl frigate` for the device or client with this folder.
+    """One of FRONTENDS, for the device or client with this folder.
 
     `shared`: the folders that its options name.
     """
@@ -76,14 +84,31 @@ def make_frigate_unit(
         keys = get_keys_dir().absolute()
         variables["DRLCTL_KEYS"] = str(keys)
         shared = [*shared, keys]
-    return Unit("frigate", ["frigate", *options], folder, shared=shared, variables=variables)
+    return Unit(name, [name, *options], folder, shared=shared, variables=variables)
+
+
+def find_frontend_machine(address: str, purpose: str) -> tuple[Path, Machine]:
+    """This host's device, or the machine with the key for the one at `address`, and its folder.
+
+    Raises InvalidConfig, which names `purpose`, if there is none. The site of `drlctl up` does not
+    last, so it is none.
+    """
+    for folder in (get_lasting_site_dir() / NODE_NAME, get_machine_dir()):
+        machine = read_machine(folder)
+        has_keys = bool(address) and folder == get_machine_dir()
+        if machine is not None and (machine.membership.tier == "device" or has_keys):
+            return folder.absolute(), machine
+    raise InvalidConfig(
+        f"{purpose} needs this user's device on this host, and there is none; first run `drlctl"
+        " join TOKEN --service`, or join as a client and give the device's --address"
+    )
 
 
 def list_units(folder: Path) -> list[Unit]:
     """The units that the folder of a site or a machine can have, in the order in which to stop."""
     return [
-        make_frigate_unit(folder),
-        make_frigate_unit(folder / NODE_NAME),
+        *(make_frontend_unit(name, folder) for name in FRONTENDS),
+        *(make_frontend_unit(name, folder / NODE_NAME) for name in FRONTENDS),
         make_node_unit(folder),
         make_node_unit(folder / NODE_NAME),
         make_controller_unit(folder),

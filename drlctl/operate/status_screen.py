@@ -44,6 +44,7 @@ def print_status(status: SystemStatus, file: TextIO, since: str = "since the sta
     has_map = len(status.routes.edges) > 1 or status.routes.num_devices > FEW_DEVICES
     blocks: list[Grid | list[str]] = [
         status.describe_verdicts(),
+        [report.summarise() for report in status.cameras],
         _tabulate_nodes(status),
         _tabulate_links(nodes, has_map=has_map),
     ]

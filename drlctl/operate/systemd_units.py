@@ -16,8 +16,6 @@ from collections.abc import Sequence
 from importlib import resources
 from pathlib import Path
 
-import onnxruntime
-
 from drlctl.console.output import ProgressLine, pause_progress
 from drlctl.operate.services import Unit
 from drlctl.runtime.config.code_files import list_code_files
@@ -71,8 +69,8 @@ def format_unit(unit: Unit, user: str) -> str:
         *(f"ReadWritePaths={_quote_words([path])}" for path in unit.shared),
         *(
             f"BindReadOnlyPaths=-{_quote_words([path])}"
-            for path in _list_readable(options)
-            if not path.is_relative_to(unit.folder)
+            for path in _list_readable(options, unit.readable)
+            if not any(map(path.is_relative_to, (unit.folder, *unit.shared)))
         ),
         *(f"InaccessiblePaths={_quote_words([f'-{path}'])}" for path in unit.hidden),
     ]
@@ -80,10 +78,10 @@ def format_unit(unit: Unit, user: str) -> str:
     # A node cannot have this: torch and OpenVINO generate code while they run.
     if unit.name == "controller":
         own.append("MemoryDenyWriteExecute=yes")
-    if unit.name != "node" or not _may_use_accelerator(options):
-        own += ["PrivateDevices=yes", "PrivateUsers=yes", "ProtectClock=yes"]
-    else:
+    if unit.name == "node" and _may_use_accelerator(options):
         own += LOAD_NVIDIA_DRIVER
+    elif not unit.needs_devices:
+        own += ["PrivateDevices=yes", "PrivateUsers=yes", "ProtectClock=yes"]
 
     template = resources.files(__package__).joinpath("unit.service").read_text(encoding="utf-8")
     return template.format(name=unit.name, own="\n".join(own))
@@ -94,8 +92,9 @@ def _format_own_folder(unit: Unit) -> str:
     return f"ReadWritePaths={_quote_words([unit.folder])}"
 
 
-def _list_readable(options: NodeOptions) -> list[Path]:
+def _list_readable(options: NodeOptions, more: Sequence[Path]) -> list[Path]:
     names = [
+        *map(str, more),
         sys.prefix,
         sys.base_prefix,
         site.getusersitepackages(),
@@ -118,6 +117,8 @@ def _list_readable(options: NodeOptions) -> list[Path]:
 
 
 def _may_use_accelerator(options: NodeOptions) -> bool:
+    import onnxruntime  # `drlctl status` needs this module, also where that import fails
+
     train_on = options.train_on or ("cuda" if options.data else "cpu")
     if not train_on.startswith("cpu"):
         return True
@@ -155,6 +156,11 @@ def is_installed(unit: Unit) -> bool:
     if not path.exists():
         return False
     return _format_own_folder(unit) in path.read_text(encoding="utf-8").splitlines()
+
+
+def is_enabled(unit: Unit) -> bool:
+    """Whether this host has the unit for the same folder, and starts it at boot."""
+    return is_installed(unit) and (UNIT_DIR / "multi-user.target.wants" / unit.file_name).exists()
 
 
 def disable(unit: Unit) -> None:

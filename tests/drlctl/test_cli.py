@@ -33,7 +33,7 @@ pytestmark = pytest.mark.slow
 
 COMMANDS = (
     "up", "demo", "models", "doctor", "init", "join", "token", "release", "rollback", "status",
-    "down", "infer", "frigate", "train", "evaluate", "profile", "fit", "study",
+    "down", "infer", "cameras", "frigate", "train", "evaluate", "profile", "fit", "study",
 )  # fmt: skip
 
 

@@ -11,10 +11,12 @@ import pytest
 from typer.testing import CliRunner
 
 from drlctl.cli import app
+from drlctl.frontends.cameras.report_files import get_reports_dir
 from drlctl.operate import systemd_units
 from drlctl.operate.founding import prepare_node, prepare_site
 from drlctl.operate.publishing import publish
 from drlctl.operate.services import make_controller_unit, make_node_unit
+from drlctl.operate.status import Questions, build_status
 from drlctl.operate.stopping import PID_NAME, stop_command
 from drlctl.runtime.errors import InvalidConfig
 from drlctl.site.folder import RELEASES_NAME, occupy
@@ -115,6 +117,50 @@ def test_frigates_service_gets_its_options_and_is_uninstalled(
     assert "systemctl disable --now --quiet drlctl-frigate.service" in as_root
     assert invoke_cli("down", "--uninstall", "--yes").exit_code == 0
     assert f"rm -- {unit}" in as_root
+
+
+def test_the_cameras_service_has_no_password_and_is_missed_and_uninstalled(
+    as_root: list[str], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("drlctl.operate.services.check_systemd", lambda: None)
+    monkeypatch.setattr(Questions, "ask", lambda _: build_status({}))
+    monkeypatch.chdir(tmp_path)
+    for name, value in (environment(tmp_path) | {"SSL_CERT_FILE": "authority.pem"}).items():
+        monkeypatch.setenv(name, value)
+    prepare_node(tmp_path / "site", "door", "device", NodeOptions())
+    file = tmp_path / "cameras.toml"
+    unit = tmp_path / "drlctl-cameras.service"
+
+    def install(source: str) -> str:
+        file.write_text(f'cameras.door.source = "{source}"\nreceivers.log = "out/a.jsonl"')
+        return invoke_cli("cameras", file.name, "--service", "--http=0.0.0.0:8010").stderr
+
+    assert "would repeat this recording" in install("cameras.toml")
+    assert as_root == []
+    install("/dev/video0")
+    assert "PrivateDevices" not in unit.read_text()
+
+    install("rtsp://admin:s3cret@door/live")
+    assert as_root[-1] == "systemctl restart --quiet drlctl-cameras.service"
+    assert "s3cret" not in unit.read_text()
+    assert f'"cameras" "{file}" "--http=0.0.0.0:8010" "--address="\n' in unit.read_text()
+    assert set(unit.read_text().splitlines()) >= {
+        "PrivateDevices=yes",
+        f'BindReadOnlyPaths=-"{file}"',
+        f'BindReadOnlyPaths=-"{tmp_path}/authority.pem"',
+        f'Environment="SSL_CERT_FILE={tmp_path}/authority.pem"',
+        f'ReadWritePaths="{tmp_path}/out"',
+        f'ReadWritePaths="{get_reports_dir()}"',
+    }
+
+    assert "cameras is DOWN" not in invoke_cli("status").stdout
+    (tmp_path / "multi-user.target.wants").mkdir()
+    (tmp_path / "multi-user.target.wants" / unit.name).symlink_to(unit)
+    assert "cameras is DOWN" in invoke_cli("status").stdout
+
+    assert invoke_cli("down", "--uninstall", "--yes").exit_code == 0
+    assert "systemctl disable --now --quiet drlctl-cameras.service" in as_root
+    assert (f"rm -- {unit}" in as_root, file.exists()) == (True, True)
 
 
 def test_uninstalling_asks_first(as_root: list[str], tmp_path: Path) -> None:

@@ -47,14 +47,11 @@ def rtsp_camera(
         is_h264 = container.streams.video[0].codec_context.name == "h264"
 
     with tempfile.TemporaryDirectory() as folder:
-        played = Path(folder, "played.mkv")
-        coding = ("-c:v copy" if is_h264 else _LIKE_A_CAMERA).split()
-        looped = ["-stream_loop", str(repeats - 1), "-i", video]
+        if not is_h264:
+            video = _convert(["-i", video, *_LIKE_A_CAMERA.split()], Path(folder, "coded.mp4"))
+        looped = ["-stream_loop", str(repeats - 1), "-i", video, "-c:v", "copy"]
         endless = ["-live", "1"]  # a stream that declares a duration counts as a recording
-        subprocess.run(
-            ["ffmpeg", "-nostdin", "-v", "error", *looped, "-an", *coding, *endless, played],
-            check=True,
-        )
+        played = _convert([*looped, *endless], Path(folder, "played.mkv"))
 
         transports = "udp" if only_udp else "tcp+udp"
         command = [SYSTEM_PYTHON, "-I", _SERVER, played, host, str(port), transports, login]
@@ -64,3 +61,8 @@ def rtsp_camera(
                 yield f"rtsp://{user}{host}:{int(server.stdout.readline())}/stream"
             finally:
                 server.kill()
+
+
+def _convert(options: list[str | Path], target: Path) -> Path:
+    subprocess.run(["ffmpeg", "-nostdin", "-v", "error", *options, "-an", target], check=True)
+    return target

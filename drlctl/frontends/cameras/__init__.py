@@ -1,0 +1,1 @@
+"""Several cameras in one process, and the places where their results go."""

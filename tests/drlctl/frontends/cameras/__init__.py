@@ -1,0 +1,1 @@
+"""Tests of `drlctl cameras`, its receivers and views, and of `drlctl.infer_video`."""
