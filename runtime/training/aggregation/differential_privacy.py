@@ -33,7 +33,16 @@ import numpy as np
 
 from drlctl.runtime.errors import InvalidInput
 from drlctl.runtime.messages import PrivacyConfig
-from drlctl.runtime.training.aggregation.rules import clip_norms, sort_updates, stack
+from drlctl.runtime.training.aggregation.blocks import (
+    count_coordinates,
+    iterate_blocks,
+    measure_norms,
+)
+from drlctl.runtime.training.aggregation.rules import (
+    compute_clipping_factors,
+    slice_updates,
+    sort_updates,
+)
 from drlctl.runtime.training.aggregation.update import Update, Vector
 
 ORDERS: tuple[int, ...] = (*range(2, 65), 80, 96, 128, 192, 256, 512, 1024)
@@ -62,16 +71,21 @@ def compute_private_mean(
     """
     if not 0.0 < num_expected < math.inf:
         raise InvalidInput(f"num_expected must be finite and > 0, got {num_expected}")
-    vectors = stack(sort_updates(updates))
-    if num_trained is None:
-        parts = [vectors]
-    else:
-        parts = [part for part in np.split(vectors, [num_trained], axis=1) if part.size]
-
+    in_order = sort_updates(updates)
+    size = count_coordinates(in_order)
+    has_statistics = num_trained is not None and 0 < num_trained < size
+    parts = [slice(num_trained), slice(num_trained, None)] if has_statistics else [slice(None)]
     bound = config.max_norm / math.sqrt(len(parts))
-    total = np.concatenate([clip_norms(part, bound).sum(axis=0) for part in parts])
-    noise = rng.normal(0.0, config.noise_multiplier * config.max_norm, size=total.shape)
-    return np.asarray((total + noise) / num_expected).astype(np.float32)
+    deviation = config.noise_multiplier * config.max_norm
+
+    mean = np.empty(size, np.float32)
+    for part in parts:
+        sliced = slice_updates(in_order, part)
+        factors = compute_clipping_factors(measure_norms(sliced), bound)
+        for columns, block in iterate_blocks(sliced):
+            noise = rng.normal(0.0, deviation, size=block.shape[1])
+            mean[part][columns] = (factors @ block + noise) / num_expected
+    return mean
 
 
 def renyi_epsilon(noise_multiplier: float, sampling_fraction: float, order: int) -> float:

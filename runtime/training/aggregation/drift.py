@@ -9,31 +9,27 @@ Source: Karimireddy et al., "SCAFFOLD", ICML 2020, section 3; the normalisation 
 
 from __future__ import annotations
 
-import math
 from collections.abc import Sequence
 
 import numpy as np
 
+from drlctl.runtime.training.aggregation.blocks import iterate_blocks
 from drlctl.runtime.training.aggregation.update import Update, compute_shares
 
 
 def measure_drift(updates: Sequence[Update]) -> float | None:
     """Client drift in 0..1.
 
-    None for fewer than two updates, if all are zero, or if a value is not finite.
+    None for fewer than two updates, or if all are zero. Raises InvalidTensor like the rules.
     """
     if len(updates) < 2:
         return None
     shares = compute_shares(updates)
-    mean = np.zeros(updates[0].delta.size)
-    for share, update in zip(shares.tolist(), updates, strict=True):
-        mean += share * update.delta
-    whole = float(shares @ [_square(update.delta) for update in updates])
-    if not 0.0 < whole < math.inf:
+    whole = kept = 0.0
+    for _, block in iterate_blocks(updates):
+        mean = shares @ block
+        kept += float(mean @ mean)
+        whole += float(shares @ np.vecdot(block, block))
+    if not whole:
         return None
-    return min(1.0, max(0.0, 1.0 - _square(mean) / whole))
-
-
-def _square(vector: np.ndarray) -> float:
-    wide = vector.astype(np.float64)
-    return float(wide @ wide)
+    return min(1.0, max(0.0, 1.0 - kept / whole))

@@ -15,6 +15,7 @@ import numpy as np
 from msgspec.structs import replace
 
 from drlctl.runtime.errors import InvalidInput
+from drlctl.runtime.training.aggregation.blocks import sum_scaled
 from drlctl.runtime.training.aggregation.update import Update
 
 
@@ -51,5 +52,4 @@ def decode(updates: Sequence[Update], places: Sequence[int], factors: np.ndarray
             f"the replies of clients {sorted(places)} of {len(factors)} do not give the sum: the"
             " code needs more of them"
         )
-    total = weights @ np.stack([update.delta for update in updates]).astype(np.float64)
-    return replace(updates[0], delta=total.astype(np.float32))
+    return replace(updates[0], delta=sum_scaled(updates, weights))

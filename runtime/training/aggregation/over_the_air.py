@@ -18,8 +18,9 @@ import numpy as np
 from msgspec.structs import replace
 
 from drlctl.runtime.messages import AirCost, AirSpec
-from drlctl.runtime.training.aggregation.rules import sort_updates, stack, weighted_mean
-from drlctl.runtime.training.aggregation.update import Update
+from drlctl.runtime.training.aggregation.blocks import measure_norms, split_columns
+from drlctl.runtime.training.aggregation.rules import slice_updates, sort_updates, weighted_mean
+from drlctl.runtime.training.aggregation.update import Update, compute_shares
 
 WEAKEST_GAIN = 0.1
 """Power gain, relative to the mean, below which a client is silent: one in ten."""
@@ -43,14 +44,15 @@ def receive(
     gains, sends = fade(len(updates), rng)
     sent = [update for update, is_sent in zip(sort_updates(updates), sends, strict=True) if is_sent]
     mean = weighted_mean(sent)
-    examples = np.array([update.header.num_examples for update in sent], np.float64)
-    signals = stack(sent)[:, :num_trained] * (examples / examples.sum())[:, None]
-    power = np.square(signals).mean(axis=1)
+    amplitudes = compute_shares(sent) * measure_norms(slice_updates(sent, slice(num_trained)))
+    power = np.square(amplitudes) / num_trained
     noise_power = float((power / gains[sends]).max()) / compute_snr(spec)
-    mean[:num_trained] += rng.normal(scale=np.sqrt(noise_power), size=num_trained).astype(
-        np.float32
-    )
-    header = replace(sent[0].header, client="air", num_examples=int(examples.sum()))
+    for columns in split_columns(num_trained):
+        noise = rng.normal(scale=np.sqrt(noise_power), size=columns.stop - columns.start)
+        mean[columns] += noise.astype(np.float32)
+
+    num_examples = sum(update.header.num_examples for update in sent)
+    header = replace(sent[0].header, client="air", num_examples=num_examples)
     return Update(header=header, delta=mean), compute_upload_cost(spec, num_trained, gains, sends)
 
 

@@ -7,38 +7,24 @@ from collections.abc import Callable, Sequence
 import numpy as np
 from msgspec.structs import replace
 
-from drlctl.runtime.errors import InvalidTensor
-from drlctl.runtime.training.aggregation.update import Update, Vector, compute_shares, find_defect
+from drlctl.runtime.training.aggregation.blocks import (
+    measure_norms,
+    measure_squared_distances,
+    reduce_blocks,
+    sum_scaled,
+)
+from drlctl.runtime.training.aggregation.update import Update, Vector, compute_shares
 
 AggregationRule = Callable[[Sequence[Update]], Vector]
 """One float32 vector [P] for the K >= 1 updates of a round, in any order.
 
-Raises InvalidTensor for arrays that `stack` refuses.
+Raises InvalidTensor for arrays that `iterate_blocks` refuses.
 """
 
 
 def sort_updates(updates: Sequence[Update]) -> list[Update]:
     """Sort updates by client name, because float sums depend on the order and results must not."""
     return sorted(updates, key=lambda update: update.header.client)
-
-
-def stack(updates: Sequence[Update]) -> np.ndarray:
-    """Deltas as float64 [K, P], in the order given.
-
-    Raises InvalidTensor for no updates, or one that cannot be aggregated.
-    """
-    if not updates:
-        raise InvalidTensor("nothing to aggregate: expected one update or more, got none")
-    num_parameters = updates[0].delta.size
-    for update in updates:
-        defect = find_defect(update.delta, num_parameters)
-        if defect is not None:
-            raise InvalidTensor(
-                f"update of {update.header.client!r} is {defect}: got {update.delta.dtype}"
-                f" {update.delta.shape}, expected finite float32 ({num_parameters},); check updates"
-                " with find_defect first"
-            )
-    return np.stack([update.delta for update in updates]).astype(np.float64)
 
 
 def slice_updates(updates: Sequence[Update], part: slice) -> list[Update]:
@@ -62,7 +48,7 @@ def coordinate_median(updates: Sequence[Update]) -> Vector:
 
     With fewer than K/2 attackers it lies between honest values.
     """
-    return np.median(stack(updates), axis=0).astype(np.float32)
+    return _average_middle(updates, (len(updates) - 1) // 2)
 
 
 def trimmed_mean(updates: Sequence[Update]) -> Vector:
@@ -70,9 +56,18 @@ def trimmed_mean(updates: Sequence[Update]) -> Vector:
 
     With up to K/5 attackers it lies between honest values.
     """
-    vectors = np.sort(stack(updates), axis=0)
-    num_trimmed = len(vectors) // 5
-    return vectors[num_trimmed : len(vectors) - num_trimmed].mean(axis=0).astype(np.float32)
+    return _average_middle(updates, len(updates) // 5)
+
+
+def _average_middle(updates: Sequence[Update], num_trimmed: int) -> Vector:
+    """The mean of each coordinate without so many of its lowest and of its highest values."""
+    middle = slice(num_trimmed, len(updates) - num_trimmed)
+
+    def average(block: np.ndarray) -> np.ndarray:
+        block.sort(axis=0)
+        return np.asarray(block[middle].mean(axis=0))
+
+    return reduce_blocks(updates, average)
 
 
 # ----------------------------------------------------------------
@@ -83,14 +78,14 @@ def trimmed_mean(updates: Sequence[Update]) -> Vector:
 # Descent", NeurIPS 2017, sections 4 and 5.
 
 
-def compute_krum_scores(vectors: np.ndarray, num_attackers: int) -> np.ndarray:
-    """The Krum score of each row of [K, P], for which lower is better.
+def compute_krum_scores(updates: Sequence[Update], num_attackers: int) -> np.ndarray:
+    """The Krum score of each update, [K], for which lower is better.
 
-    It is the sum of squared distances to the row's K - f - 2 nearest neighbours, but at least to
-    one. The result is [K].
+    It is the sum of squared distances to the update's K - f - 2 nearest neighbours, but at least to
+    one.
     """
-    num_neighbours = min(max(len(vectors) - num_attackers - 2, 1), len(vectors) - 1)
-    squared = np.stack([np.square(vectors - vector).sum(axis=1) for vector in vectors])
+    num_neighbours = min(max(len(updates) - num_attackers - 2, 1), len(updates) - 1)
+    squared = measure_squared_distances(updates)
     np.fill_diagonal(squared, np.inf)
     return np.sort(squared, axis=1)[:, :num_neighbours].sum(axis=1)
 
@@ -103,11 +98,11 @@ def krum(updates: Sequence[Update], *, several: bool = False) -> Vector:
     With `several` (multi-Krum), averages K - f - 2 updates, the most that the paper's analysis
     covers. Ties go to the smaller client name.
     """
-    vectors = stack(sort_updates(updates))
-    num_attackers = max(0, (len(vectors) - 3) // 2)
-    num_selected = max(len(vectors) - num_attackers - 2, 1) if several else 1
-    best = np.argsort(compute_krum_scores(vectors, num_attackers), kind="stable")[:num_selected]
-    return vectors[best].mean(axis=0).astype(np.float32)
+    in_order = sort_updates(updates)
+    num_attackers = max(0, (len(updates) - 3) // 2)
+    num_selected = max(len(updates) - num_attackers - 2, 1) if several else 1
+    best = np.argsort(compute_krum_scores(in_order, num_attackers), kind="stable")[:num_selected]
+    return reduce_blocks([in_order[index] for index in best], lambda block: block.mean(axis=0))
 
 
 # ----------------------------------------------------------------
@@ -123,17 +118,15 @@ def weighted_mean(updates: Sequence[Update]) -> Vector:
     Source: McMahan et al., AISTATS 2017, Algorithm 1 (server update).
     """
     in_order = sort_updates(updates)
-    return (compute_shares(in_order) @ stack(in_order)).astype(np.float32)
+    return sum_scaled(in_order, compute_shares(in_order))
 
 
-def clip_norms(vectors: np.ndarray, max_norm: float) -> np.ndarray:
-    """Scale each row of [K, P] down to an L2 norm of at most `max_norm`.
-
-    Shorter rows are unchanged.
-    """
-    norms = np.linalg.norm(vectors, axis=1)
-    factors = np.divide(max_norm, norms, out=np.ones_like(norms), where=norms > max_norm)
-    return vectors * factors[:, None]
+def compute_clipping_factors(norms: np.ndarray, max_norm: float) -> np.ndarray:
+    """The factors that scale vectors of these norms down to at most `max_norm`; 1 if shorter."""
+    factors: np.ndarray = np.divide(
+        max_norm, norms, out=np.ones_like(norms), where=norms > max_norm
+    )
+    return factors
 
 
 def norm_clipped(updates: Sequence[Update]) -> Vector:
@@ -146,6 +139,7 @@ def norm_clipped(updates: Sequence[Update]) -> Vector:
     Source: Sun et al., "Can You Really Backdoor Federated Learning?", 2019, section 4.3 (norm
     thresholding).
     """
-    vectors = stack(sort_updates(updates))
-    median_norm = float(np.median(np.linalg.norm(vectors, axis=1)))
-    return clip_norms(vectors, median_norm).mean(axis=0).astype(np.float32)
+    in_order = sort_updates(updates)
+    norms = measure_norms(in_order)
+    factors = compute_clipping_factors(norms, float(np.median(norms)))
+    return sum_scaled(in_order, factors / len(updates))

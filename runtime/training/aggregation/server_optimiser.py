@@ -13,10 +13,14 @@ The combined update d takes the place of a negative gradient. Moments are float6
 
 from __future__ import annotations
 
+from abc import ABC, abstractmethod
+
 import msgspec
 import numpy as np
+from msgspec.structs import astuple
 
 from drlctl.runtime.errors import MalformedMessage
+from drlctl.runtime.training.aggregation.blocks import split_columns
 from drlctl.runtime.training.aggregation.update import Vector
 
 MOMENTUM = 0.9
@@ -96,14 +100,35 @@ class ServerOptimiser:
         self, weights: Vector, combined: Vector, state: ServerState
     ) -> tuple[Vector, ServerState]:
         """New weights, float32 [P], and the state for the next round. The inputs are unchanged."""
-        step, after = self._step(combined.astype(np.float64), state)
-        return (weights.astype(np.float64) + step).astype(np.float32), after
+        return np.add(weights, combined, dtype=np.float32), state
 
+
+class _WithMoments(ServerOptimiser, ABC):
+    """Takes its steps in float64, one block of coordinates at a time."""
+
+    def apply(
+        self, weights: Vector, combined: Vector, state: ServerState
+    ) -> tuple[Vector, ServerState]:
+        new_weights = np.empty_like(weights)
+        moments = astuple(state)
+        new_moments = tuple(map(np.empty_like, moments))
+        for columns in split_columns(weights.size):
+            first, second = (moment[columns] for moment in moments)
+            step, after = self._step(
+                combined[columns].astype(np.float64),
+                ServerState(first_moment=first, second_moment=second),
+            )
+            new_weights[columns] = weights[columns] + step
+            for whole, part in zip(new_moments, astuple(after), strict=True):
+                whole[columns] = part
+        return new_weights, ServerState(first_moment=new_moments[0], second_moment=new_moments[1])
+
+    @abstractmethod
     def _step(self, combined: np.ndarray, state: ServerState) -> tuple[np.ndarray, ServerState]:
-        return combined, state
+        """The change of the weights, and the next moments."""
 
 
-class Momentum(ServerOptimiser):
+class Momentum(_WithMoments):
     """Heavy-ball momentum on the server (FedAvgM)."""
 
     def start(self, num_parameters: int) -> ServerState:
@@ -115,7 +140,7 @@ class Momentum(ServerOptimiser):
         return first, ServerState(first_moment=first)
 
 
-class Adam(ServerOptimiser):
+class Adam(_WithMoments):
     """Adaptive server steps (FedAdam)."""
 
     def start(self, num_parameters: int) -> ServerState:

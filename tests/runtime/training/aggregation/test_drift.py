@@ -33,7 +33,6 @@ def test_drift_is_what_the_mean_does_not_have(updates: tuple[Update, ...], expec
 
 
 def test_of_one_or_of_none_that_moved_nothing_is_known() -> None:
-    """A single update, zero updates, and updates that are not finite give None."""
+    """A single update and zero updates give None."""
     assert measure_drift([update(1, 2)]) is None
     assert measure_drift([update(0, 0), update(0, 0)]) is None
-    assert measure_drift([update(np.inf, 0), update(0, 0)]) is None
