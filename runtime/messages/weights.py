@@ -56,3 +56,5 @@ class PartTaken(Tagged, kw_only=True):
 
     job: str
     transfer: int
+    takes_large_parts: bool = False
+    """Whether the receiver takes parts of any size, and not only those of 256 kB."""

@@ -58,17 +58,24 @@ def write_atomically(path: Path, data: bytes) -> None:
     Raises OSError (disk full, permissions); the old file is then intact and the temporary one
     removed.
     """
+    with replace_atomically(path) as temporary:
+        temporary.write_bytes(data)
+
+
+@contextlib.contextmanager
+def replace_atomically(path: Path) -> Iterator[Path]:
+    """Like `write_atomically`, for a writer that takes a path. The block gets the temporary one."""
     path.parent.mkdir(parents=True, exist_ok=True)
-    descriptor, temporary = tempfile.mkstemp(dir=path.parent, prefix=f".{path.name}.")
+    descriptor, name = tempfile.mkstemp(dir=path.parent, prefix=f".{path.name}.")
+    os.close(descriptor)
+    temporary = Path(name)
     try:
-        with os.fdopen(descriptor, "wb") as file:
-            file.write(data)
-            file.flush()
-            with _ignore_unsupported():
-                os.fsync(file.fileno())
+        yield temporary
+        with temporary.open("r+b") as file, _ignore_unsupported():
+            os.fsync(file.fileno())
         os.replace(temporary, path)
     except BaseException:
-        Path(temporary).unlink(missing_ok=True)
+        temporary.unlink(missing_ok=True)
         raise
     _sync(path.parent)
 

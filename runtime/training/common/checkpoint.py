@@ -14,11 +14,11 @@ import msgspec
 import numpy as np
 from msgspec.structs import replace
 from safetensors import SafetensorError
-from safetensors.numpy import load, save
+from safetensors.numpy import load, save_file
 
 from drlctl.runtime.errors import InvalidCheckpoint
 from drlctl.runtime.messages import RoundRecord
-from drlctl.runtime.storage.files import write_atomically
+from drlctl.runtime.storage.files import replace_atomically, write_atomically
 from drlctl.runtime.training.aggregation.update import find_defect
 from drlctl.runtime.training.common.tasks import Prepared, Save
 from drlctl.runtime.training.tau.control import TauState
@@ -50,8 +50,8 @@ def save_checkpoint(
     First the weights are written with the further `arrays`, and the further `files` as
     ATTEMPT.NAME. The records follow, and then older files are removed. Raises OSError.
     """
-    contents = {WEIGHTS_NAME: save({"weights": task.weights, **arrays}), **files}
-    for name, data in contents.items():
+    _write_arrays(folder / f"{task.attempt}.{WEIGHTS_NAME}", {"weights": task.weights, **arrays})
+    for name, data in files.items():
         write_atomically(folder / f"{task.attempt}.{name}", data)
 
     kept = ServerCheckpoint(
@@ -61,7 +61,7 @@ def save_checkpoint(
         weights_name=f"{task.attempt}.{WEIGHTS_NAME}",
     )
     write_atomically(folder / RECORDS_NAME, msgspec.json.encode(kept))
-    for name in contents:
+    for name in (WEIGHTS_NAME, *files):
         for old in set(folder.glob(f"*.{name}")) - {folder / f"{task.attempt}.{name}"}:
             old.unlink(missing_ok=True)
 
@@ -87,7 +87,7 @@ def resume_prepared(prepared: Prepared, folder: Path | None) -> Prepared:
 
 def keep_trained(folder: Path, weights: np.ndarray) -> None:
     """Write a peer's weights float32 [P] after its last round. Raises OSError."""
-    write_atomically(folder / TRAINED_NAME, save({"weights": weights}))
+    _write_arrays(folder / TRAINED_NAME, {"weights": weights})
 
 
 def read_trained(folder: Path) -> np.ndarray:
@@ -117,6 +117,15 @@ def make_resume_error(folder: Path, reason: Exception) -> InvalidCheckpoint:
     return InvalidCheckpoint(
         f"cannot resume the job in {folder}: {reason}; remove that folder to start again"
     )
+
+
+def _write_arrays(path: Path, arrays: dict[str, np.ndarray]) -> None:
+    """Write a safetensors file without a copy of it in memory. Raises OSError."""
+    try:
+        with replace_atomically(path) as temporary:
+            save_file(arrays, temporary)
+    except SafetensorError as exc:
+        raise OSError(f"cannot write {path}: {exc}") from exc
 
 
 def _read_records(folder: Path) -> ServerCheckpoint:

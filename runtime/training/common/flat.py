@@ -135,8 +135,11 @@ def fill(tensors: list[torch.Tensor], vector: np.ndarray) -> None:
         )
     with torch.no_grad():
         for tensor, part in zip(tensors, np.split(vector, np.cumsum(sizes)[:-1]), strict=True):
-            values = torch.tensor(part).view_as(tensor)
-            tensor.copy_(values if tensor.is_floating_point() else values.round())
+            if tensor.is_cpu and tensor.dtype == torch.float32:  # this saves a copy
+                tensor.detach().numpy()[...] = part.reshape(tensor.shape)
+            else:
+                values = torch.tensor(part).view_as(tensor)
+                tensor.copy_(values if tensor.is_floating_point() else values.round())
 
 
 def list_frozen(network: nn.Module) -> list[torch.Tensor]:

@@ -14,8 +14,9 @@ that of any other message. Each connection moves one such message at a time in e
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Iterator, Sequence
+from collections.abc import Sequence
 from dataclasses import dataclass, field
+from typing import NamedTuple
 
 import numpy as np
 from msgspec.structs import replace
@@ -23,7 +24,7 @@ from msgspec.structs import replace
 from drlctl.runtime.core.events import Received, Send, Source
 from drlctl.runtime.messages import PartTaken, TensorPart, TensorSpec
 from drlctl.runtime.transport.codecs.payload import IDENTITY, NO_PAYLOAD, Payload
-from drlctl.runtime.transport.codecs.raw import count_raw_bytes, make_tensor_spec, write_raw
+from drlctl.runtime.transport.codecs.raw import Frame, count_raw_bytes, make_tensor_spec, write_raw
 from drlctl.runtime.transport.frames import count_frame_bytes, count_sealed_bytes
 
 WHOLE_BYTES = 2 << 20
@@ -33,6 +34,13 @@ WINDOW_PARTS = 4
 """Most parts in flight.
 
 They delay a request by 0.08 s at 100 Mbit/s, and carry 35 MB/s with a round trip of 30 ms.
+"""
+FAST_BYTES_PER_S = 50e6
+LARGE_PART_BYTES = 960 << 10
+LARGE_WINDOW_PARTS = 2
+"""The parts on a link that delivers FAST_BYTES_PER_S, which delay a request by at most 0.04 s.
+
+There, handling a part costs more than moving its bytes. A socket does not divide one of this size.
 """
 MAX_WEIGHTS_BYTES = 2 << 30
 """Limit for all tensors of one message. Memory is used only as the parts arrive."""
@@ -54,20 +62,52 @@ def pack_weights(tensors: Sequence[np.ndarray]) -> Payload:
     )
 
 
-def _locate_parts(specs: Sequence[TensorSpec]) -> Iterator[tuple[int, slice]]:
-    """For each part, the index of its tensor and its slice of that tensor's bytes."""
-    for index, spec in enumerate(specs):
-        for start in range(0, count_raw_bytes(spec), PART_BYTES):
-            yield index, slice(start, start + PART_BYTES)
+def _list_bytes(frames: Sequence[Frame]) -> deque[np.ndarray]:
+    """The frames that are not empty, as views of uint8."""
+    return deque(np.frombuffer(frame, np.uint8) for frame in frames if len(frame))
+
+
+def _take_bytes(rest: deque[np.ndarray], max_bytes: int) -> np.ndarray:
+    """Remove and return the next bytes of the first tensor. No part spans two tensors."""
+    first = rest.popleft()
+    if len(first) > max_bytes:
+        rest.appendleft(first[max_bytes:])
+    return first[:max_bytes]
+
+
+class _PartInFlight(NamedTuple):
+    num_bytes: int
+    sent_at_s: float
+    queued_bytes: int
+    """The bytes in flight with it and before it."""
 
 
 @dataclass(slots=True)
 class _Outgoing:
-    transfer: int
-    rest: deque[Send]
-    """The parts that are not sent yet, and then the message."""
+    send: Send
+    """The whole message."""
+    rest: deque[np.ndarray]
+    """The bytes of its tensors that are not sent yet."""
     moved_at_s: float
-    num_under_way: int = 0
+    number: int = 0
+    """Number of the next part."""
+    in_flight: deque[_PartInFlight] = field(default_factory=deque)
+    is_fast: bool = False
+
+    @property
+    def transfer(self) -> int:
+        # Every message with tensors has it.
+        return self.send.message.request_id  # type: ignore[union-attr]
+
+    @property
+    def bytes_in_flight(self) -> int:
+        return sum(part.num_bytes for part in self.in_flight)
+
+    def note_taken(self, taken: PartTaken, at_s: float) -> None:
+        """Free the oldest part's room in the window, and judge the link by its round trip."""
+        part = self.in_flight.popleft()
+        is_quick = part.queued_bytes >= FAST_BYTES_PER_S * (at_s - part.sent_at_s)
+        self.is_fast = is_quick and taken.takes_large_parts
 
 
 @dataclass(slots=True)
@@ -78,11 +118,17 @@ class _Incoming:
     number: int = 0
     """Number of the next expected part."""
     frames: list[memoryview] = field(init=False)
-    rest: deque[tuple[int, slice]] = field(init=False)
+    rest: deque[np.ndarray] = field(init=False)
+    """The bytes of the frames that have not arrived yet."""
 
     def __post_init__(self) -> None:
         self.frames = [np.empty(count_raw_bytes(spec), np.uint8).data for spec in self.specs]
-        self.rest = deque(_locate_parts(self.specs))
+        self.rest = _list_bytes(self.frames)
+
+    def fits(self, frames: Sequence[Frame]) -> bool:
+        """Whether these are the frames of a possible next part."""
+        left_bytes = len(self.rest[0])
+        return len(frames) == 1 and min(PART_BYTES, left_bytes) <= len(frames[0]) <= left_bytes
 
 
 class Parts:
@@ -106,19 +152,8 @@ class Parts:
         if count_frame_bytes(send.payload.frames) <= WHOLE_BYTES or send.payload.codec != IDENTITY:
             return [send]
         link = (send.target, send.peer)
-
-        # Every message with tensors has it.
-        transfer: int = send.message.request_id  # type: ignore[union-attr]
-        parts = (
-            self._make_part(send, transfer, number, *place)
-            for number, place in enumerate(_locate_parts(send.payload.specs))
-        )
         waiting = self._outgoing.setdefault(link, deque())
-        waiting.append(
-            _Outgoing(
-                transfer, deque([*parts, replace(send, payload=NO_PAYLOAD, num_bytes=0)]), at_s
-            )
-        )
+        waiting.append(_Outgoing(send, _list_bytes(send.payload.frames), at_s))
         if len(waiting) == 1:
             return self._release(link, at_s)
         return []
@@ -127,12 +162,10 @@ class Parts:
         """Store a part, or send the next one. Parts that are not the expected ones are dropped."""
         link = (event.source, event.peer)
         if isinstance(message, PartTaken):
-            is_current = (
-                link in self._outgoing and self._outgoing[link][0].transfer == message.transfer
-            )
-            if not is_current:
+            waiting = self._outgoing.get(link)
+            if not waiting or waiting[0].transfer != message.transfer:
                 return []
-            self._outgoing[link][0].num_under_way -= 1
+            waiting[0].note_taken(message, event.at_s)
             return self._release(link, event.at_s)
 
         # Only the first part has the specifications of the tensors. It replaces an unfinished
@@ -145,25 +178,16 @@ class Parts:
             incoming is None
             or not incoming.rest
             or (incoming.transfer, incoming.number) != (message.transfer, message.number)
+            or not incoming.fits(event.payload.frames)
         ):
             return []
 
-        index, place = incoming.rest[0]
-        target = incoming.frames[index][place]
-        if [len(frame) for frame in event.payload.frames] != [len(target)]:
-            return []
-
-        target[:] = memoryview(event.payload.frames[0]).cast("B")
-        incoming.rest.popleft()
+        arrived = np.frombuffer(event.payload.frames[0], np.uint8)
+        _take_bytes(incoming.rest, len(arrived))[:] = arrived
         incoming.number += 1
         incoming.moved_at_s = event.at_s
-        return [
-            Send(
-                target=event.source,
-                peer=event.peer,
-                message=PartTaken(job=self._job, transfer=message.transfer),
-            )
-        ]
+        taken = PartTaken(job=self._job, transfer=message.transfer, takes_large_parts=True)
+        return [Send(target=event.source, peer=event.peer, message=taken)]
 
     def complete(self, event: Received) -> Received:
         """The message with the tensors that have arrived for it in parts, if there are any."""
@@ -194,16 +218,21 @@ class Parts:
         ]
         return [send for link in stalled for send in self._begin_next(link, at_s)]
 
-    def _make_part(self, send: Send, transfer: int, number: int, index: int, place: slice) -> Send:
+    def _make_part(self, outgoing: _Outgoing, max_bytes: int, at_s: float) -> Send:
         message = TensorPart(
             job=self._job,
-            transfer=transfer,
-            number=number,
-            tensors=() if number else send.payload.specs,
+            transfer=outgoing.transfer,
+            number=outgoing.number,
+            tensors=() if outgoing.number else outgoing.send.payload.specs,
         )
-        payload = pack_weights([np.frombuffer(send.payload.frames[index], np.uint8)[place]])
+        content = _take_bytes(outgoing.rest, max_bytes)
+        queued_bytes = outgoing.bytes_in_flight + len(content)
+        outgoing.in_flight.append(_PartInFlight(len(content), at_s, queued_bytes))
+        outgoing.number += 1
+
+        payload = pack_weights([content])
         return replace(
-            send,
+            outgoing.send,
             message=message,
             payload=payload,
             num_bytes=count_sealed_bytes(message, payload),
@@ -218,15 +247,16 @@ class Parts:
         """
         current = self._outgoing[link][0]
         current.moved_at_s = at_s
-        num_unsent_parts = len(current.rest) - 1  # the last entry is the message
-        sends = [
-            current.rest.popleft()
-            for _ in range(min(WINDOW_PARTS - current.num_under_way, num_unsent_parts))
-        ]
-        current.num_under_way += len(sends)
-        if current.num_under_way:
+        part_bytes = LARGE_PART_BYTES if current.is_fast else PART_BYTES
+        window_bytes = part_bytes * (LARGE_WINDOW_PARTS if current.is_fast else WINDOW_PARTS)
+        sends = []
+        while current.rest and current.bytes_in_flight + part_bytes <= window_bytes:
+            sends.append(self._make_part(current, part_bytes, at_s))
+        if current.in_flight:
             return sends
-        return [current.rest.pop(), *self._begin_next(link, at_s)]
+
+        bare = replace(current.send, payload=NO_PAYLOAD, num_bytes=0)
+        return [bare, *self._begin_next(link, at_s)]
 
     def _begin_next(self, link: _Link, at_s: float) -> list[Send]:
         self._outgoing[link].popleft()

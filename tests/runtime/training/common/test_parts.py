@@ -5,11 +5,13 @@ from __future__ import annotations
 from collections import deque
 
 import numpy as np
+import pytest
 from msgspec.structs import replace
 
 from drlctl.runtime.core.events import Received, Send
 from drlctl.runtime.messages import PartTaken, TensorPart, TensorSpec, Weights
 from drlctl.runtime.training.common.parts import (
+    LARGE_PART_BYTES,
     MAX_WEIGHTS_BYTES,
     PART_BYTES,
     STALLED_S,
@@ -79,6 +81,31 @@ def test_100_megabytes_arrive_and_so_does_the_message_behind_them() -> None:
 
     assert not sender.is_busy
     assert not receiver.is_busy
+
+
+@pytest.mark.parametrize(
+    ("mbit", "is_receiver_new", "largest_bytes"),
+    [(1000, True, LARGE_PART_BYTES), (1000, False, PART_BYTES), (300, True, PART_BYTES)],
+)
+def test_parts_grow_only_on_a_fast_link_to_a_receiver_that_takes_them(
+    mbit: int, *, is_receiver_new: bool, largest_bytes: int
+) -> None:
+    sender, receiver = Parts("j"), Parts("j")
+    tensors = [np.arange(3_000_001, dtype=np.uint32), *LARGE]
+    way = deque(sender.send(weights(tensors), 0.0))
+    at_s, sizes = 0.0, []
+    while isinstance((event := arrived(way.popleft())).message, TensorPart):
+        sizes.append(len(event.payload.frames[0]))
+        at_s += 8e-6 * sizes[-1] / mbit
+        (reply,) = receiver.on_part(event, event.message)
+        assert isinstance(reply.message, PartTaken)
+        taken = replace(reply.message, takes_large_parts=is_receiver_new)
+        way += sender.on_part(replace(arrived(reply), at_s=at_s), taken)
+        assert 8e-6 * sum(send.num_bytes for send in way) / mbit < 0.04
+
+    assert max(sizes) == largest_bytes
+    for got, sent in zip(unpack(receiver.complete(event).payload).tensors, tensors, strict=True):
+        np.testing.assert_array_equal(got, sent)
 
 
 def test_a_small_message_stays_whole() -> None:
