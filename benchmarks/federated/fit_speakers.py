@@ -21,7 +21,7 @@ import sys
 import tempfile
 import threading
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager, suppress
 from functools import partial
 from pathlib import Path
@@ -117,9 +117,11 @@ def measure(run: Callable[[Start], None], result: Path, work: Path) -> Cost:
     return Cost(result.stat().st_mtime - began_s, sum(cpu_s.values()), sent_bytes, peak_bytes)
 
 
-def with_drlctl(speakers: list[Path], rounds: int, seed: int, start: Start) -> None:
-    model = f"listener-{seed}"
-    site = ("--site", f"site-{seed}")
+def fit_on_site(
+    start: Start, model: str, factory: str, folders: list[Path], options: Sequence[object]
+) -> str:
+    """Start a site with a device for each folder, and return what `drlctl fit` prints."""
+    site = ("--site", f"site-{model}")
 
     def await_line(process: subprocess.Popen[bytes], text: bytes) -> None:
         assert process.stdout is not None
@@ -130,51 +132,25 @@ def with_drlctl(speakers: list[Path], rounds: int, seed: int, start: Start) -> N
     await_line(
         start(*DRLCTL, "init", model, *site, "--listen", "tcp://127.0.0.1:7003"), b"drlctl join"
     )
-    token = finish(
-        start(*DRLCTL, "token", "new", "device", "--uses", len(speakers), *site)
-    ).split()[2]
+    token = finish(start(*DRLCTL, "token", "new", "device", "--uses", len(folders), *site))
     devices = []
-    for number, folder in enumerate(speakers):
-        own = (
-            "--name",
-            folder.name,
-            "--data",
-            f"{model}={folder}",
-            "--allow-network",
-            FACTORY,
-            "--train-on",
-            "cpu:1",
-        )
-        ports = (
-            "--listen",
-            f"tcp://127.0.0.1:{7200 + number}",
-            "--http",
-            f"127.0.0.1:{8100 + number}",
-        )
-        devices.append(
-            start(
-                "env", f"DRLCTL_MACHINE={folder.name}-{seed}", *DRLCTL, "join", token, *own, *ports
-            )
-        )
+    for number, folder in enumerate(folders):
+        machine = ("env", f"DRLCTL_MACHINE={folder.name}-{model}", f"CLIENT={number}")
+        data = ("--name", folder.name, "--data", f"{model}={folder}")
+        training = ("--allow-network", factory, "--train-on", "cpu:1")
+        listen = ("--listen", f"tcp://127.0.0.1:{7200 + number}")
+        http = ("--http", f"127.0.0.1:{8100 + number}")
+        join = (*DRLCTL, "join", token.split()[2])
+        devices.append(start(*machine, *join, *data, *training, *listen, *http))
     for device in devices:
         await_line(device, b"ready")
     # Nor does Flower build.
-    print(
-        finish(
-            start(
-                *DRLCTL,
-                "fit",
-                *site,
-                "--rounds",
-                rounds,
-                "--seed",
-                seed,
-                "--name",
-                model,
-                "--no-build",
-            )
-        )
-    )
+    return finish(start(*DRLCTL, "fit", *site, "--name", model, "--no-build", *options))
+
+
+def with_drlctl(speakers: list[Path], rounds: int, seed: int, start: Start) -> None:
+    options = ("--rounds", rounds, "--seed", seed)
+    print(fit_on_site(start, f"listener-{seed}", FACTORY, speakers, options))
 
 
 def with_flower(python: Path, speakers: list[Path], rounds: int, seed: int, start: Start) -> None:
@@ -192,6 +168,28 @@ def with_flower(python: Path, speakers: list[Path], rounds: int, seed: int, star
     finish(server)
 
 
+def isolate() -> Path:
+    """Move into a network namespace, and return a new working folder with the networks' code."""
+    become_device()
+    subprocess.run(["ip", "link", "set", "lo", "up"], check=True)
+    work = Path(tempfile.mkdtemp(prefix="drlctl-federated-"))
+    print(f"data, runs and log: {work}")
+    os.environ |= {
+        "DRLCTL_MODELS": str(work / "models"),
+        "DRLCTL_CACHE": str(work / "cache"),
+        "FLWR_TELEMETRY_ENABLED": "0",
+    }
+    shutil.copy(HERE / "speech_network.py", work)
+    (work / "digits.txt").write_text("\n".join("0123456789"))
+    return work
+
+
+def add_model(start: Start, name: str, factory: str, weights_file: str) -> None:
+    sound = ("--input", "1x8000", "--sampling-rate", 8000, "--classes", "digits.txt")
+    named = ("--weights", weights_file, "--name", name)
+    finish(start(*DRLCTL, "models", "add", factory, *named, *sound))
+
+
 def main() -> None:
     parser = argparse.ArgumentParser(
         description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
@@ -201,21 +199,11 @@ def main() -> None:
     parser.add_argument("--rounds", type=int, default=20)
     parser.add_argument("--seeds", type=int, nargs="+", default=[0, 1, 2])
     given = parser.parse_args()
-    become_device()
-    subprocess.run(["ip", "link", "set", "lo", "up"], check=True)
-    work = Path(tempfile.mkdtemp(prefix="drlctl-speakers-"))
-    print(f"data, runs and log: {work}")
-    os.environ |= {
-        "DRLCTL_MODELS": str(work / "models"),
-        "DRLCTL_CACHE": str(work / "cache"),
-        "FLWR_TELEMETRY_ENABLED": "0",
-    }
+    work = isolate()
     for folder in Path(drlctl.__file__).parent.iterdir():  # as pip has done for Flower
         compileall.compile_dir(folder, quiet=2) if folder.is_dir() else compileall.compile_file(
             folder, quiet=2
         )
-    shutil.copy(HERE / "speech_network.py", work)
-    (work / "digits.txt").write_text("\n".join("0123456789"))
     speakers = arrange(given.recordings, work)
 
     def plain(*arguments: object) -> str:
@@ -230,18 +218,8 @@ def main() -> None:
     )
     for seed in given.seeds:
         plain(sys.executable, HERE / "flower_job.py", "first", seed, f"first-{seed}.safetensors")
-        sound = ("--input", "1x8000", "--sampling-rate", 8000, "--classes", "digits.txt")
-        plain(
-            *DRLCTL,
-            "models",
-            "add",
-            FACTORY,
-            "--weights",
-            f"first-{seed}.safetensors",
-            "--name",
-            f"listener-{seed}",
-            *sound,
-        )
+        with processes(work) as start:
+            add_model(start, f"listener-{seed}", FACTORY, f"first-{seed}.safetensors")
         systems = {
             "drlctl": (
                 partial(with_drlctl, speakers, given.rounds, seed),

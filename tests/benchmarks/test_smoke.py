@@ -69,6 +69,7 @@ ONLY_STARTED = (
     "peers",
     "real_models",
     "releases",
+    "round_overhead",
     "shops",
     "site_changes",
 )
