@@ -115,7 +115,8 @@ class InferenceResponse(msgspec.Struct, frozen=True, kw_only=True, eq=False):
     computed_on: str
     """The tiers that ran the request, such as `edge` or `device+cloud`.
 
-    Empty for a cached response or a failed request.
+    It is `neighbour` for another device, whose name is `outcome.route`. Empty for a cached response
+    or a failed request.
     """
     emulated: bool
     """Whether the device's times are emulated."""
@@ -253,7 +254,12 @@ def read_response(
     try:
         computed_on = ""
         if outcome.reused == "no":
-            computed_on = _describe_tiers(outcome.decision, outcome.exit, manifest.exit_ends)
+            computed_on = _describe_tiers(
+                outcome.decision,
+                outcome.exit,
+                manifest.exit_ends,
+                is_on_neighbour=outcome.is_on_neighbour,
+            )
 
         response = InferenceResponse(
             prediction=None if outcome.prediction is None else manifest.classes[outcome.prediction],
@@ -293,7 +299,13 @@ def _describe_techniques(outcome: Outcome) -> str:
 
 
 @lru_cache(maxsize=256)
-def _describe_tiers(decision: Decision | None, exit: int | None, exit_ends: tuple[int, ...]) -> str:
+def _describe_tiers(
+    decision: Decision | None,
+    exit: int | None,
+    exit_ends: tuple[int, ...],
+    *,
+    is_on_neighbour: bool,
+) -> str:
     """The tiers that computed the response, as text. The tiers after an early exit are left out."""
     if decision is None or exit is None:
         return ""
@@ -301,7 +313,7 @@ def _describe_tiers(decision: Decision | None, exit: int | None, exit_ends: tupl
     end = exit_ends[exit]
     device_end, edge_end = decision.cuts
     carried_out = replace(decision, cuts=(min(device_end, end), min(edge_end, end)), exit=exit)
-    return describe_placement(carried_out, exit_ends)
+    return describe_placement(carried_out, exit_ends, is_on_neighbour=is_on_neighbour)
 
 
 def _list_most_likely(outputs: Sequence[np.ndarray], manifest: Manifest) -> tuple[ClassScore, ...]:

@@ -76,8 +76,8 @@ def command(
         typer.Option(
             metavar="HOST",
             help=(
-                "Server only: name or address at which downstream nodes reach it [default:"
-                " detected]."
+                "Name or address at which downstream nodes reach a server, or neighbours a device"
+                " [default: detected]."
             ),
         ),
     ] = None,

@@ -46,7 +46,7 @@ def describe_decider(decided_by: DecidedBy, reason: Reason, policy_name: str) ->
 
 
 def describe_reported(
-    decision: Decision | None, policies: Mapping[str, ModelPolicy]
+    decision: Decision | None, policies: Mapping[str, ModelPolicy], *, is_on_neighbour: bool = False
 ) -> DecisionText:
     """A reported decision in words, with its model if there are several."""
     if decision is None:
@@ -54,13 +54,15 @@ def describe_reported(
     policy = policies.get(decision.model)
     if policy is None or decision.exit >= len(policy.cost_model.exit_ends):
         return DecisionText(decision.model, decision.label())
-    text = describe_choice(decision, policy.cost_model)
+    text = describe_choice(decision, policy.cost_model, is_on_neighbour=is_on_neighbour)
     if len(policies) == 1:
         return text
     return DecisionText(text.place, f"{decision.model}: {text.detail}")
 
 
-def describe_choice(decision: Decision, cost_model: CostModel) -> DecisionText:
+def describe_choice(
+    decision: Decision, cost_model: CostModel, *, is_on_neighbour: bool = False
+) -> DecisionText:
     """The tiers that compute, and the rest of the decision."""
     cuts = sorted({cut for cut in decision.cuts if 0 < cut < cost_model.exit_ends[decision.exit]})
     details = [decision.variant, *(f"partition point {cut}" for cut in cuts)]
@@ -70,4 +72,5 @@ def describe_choice(decision: Decision, cost_model: CostModel) -> DecisionText:
         details.append(decision.codec)
     if decision.first is not None:
         details.append(f"if {decision.first[0]} at exit {decision.first[1]} is unsure")
-    return DecisionText(describe_placement(decision, cost_model.exit_ends), ", ".join(details))
+    place = describe_placement(decision, cost_model.exit_ends, is_on_neighbour=is_on_neighbour)
+    return DecisionText(place, ", ".join(details))

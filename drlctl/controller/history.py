@@ -102,6 +102,18 @@ class Request(NamedTuple):
     """None if it had no observation."""
     basis: DecisionBasis | None
     """None if there was no observation, or if the controller does not have the device's policy."""
+    neighbours: frozenset[str] = frozenset()
+    """The names of its device's neighbours."""
+
+    @property
+    def is_on_neighbour(self) -> bool:
+        """Whether its last attempt went to another device."""
+        return self.ended.route in self.neighbours
+
+    @property
+    def has_seen_neighbour(self) -> bool:
+        """Whether its policy was shown a neighbour in place of the edge."""
+        return self.origin is not None and self.origin.observation.route in self.neighbours
 
     def find_policy_name(self, model: str) -> str:
         """The name of its release's policy for a model; empty if that is unknown."""
@@ -269,6 +281,8 @@ class History:
         cost: float,
         origin: DecisionOrigin | None = None,
         basis: DecisionBasis | None = None,
+        *,
+        neighbours: frozenset[str] = frozenset(),
     ) -> None:
         """A request has ended."""
         request = Request(
@@ -281,6 +295,7 @@ class History:
             cost=cost,
             origin=origin,
             basis=basis,
+            neighbours=neighbours,
         )
         self.requests.add(device, request)
         self.latest.append(request)
@@ -405,7 +420,7 @@ class History:
             report.links[0].rate_bytes_per_s if report.links and report.nodes[1:] else 0
             for report in reports
         ]
-        decisions = Counter(each.decision for each in ended).most_common(MAX_ACTIONS)
+        decisions = Counter((each.ended.decision, each.is_on_neighbour) for each in requests)
         setup = self.period.setup
         tally = build_tally(ended, counts)
         return Point(
@@ -415,8 +430,8 @@ class History:
             slo_s=setup.slo_s,
             policies=setup.policy_names,
             actions=[
-                (describe_reported(decision, loaded.policies), number)
-                for decision, number in decisions
+                (describe_reported(decision, loaded.policies, is_on_neighbour=is_lent), number)
+                for (decision, is_lent), number in decisions.most_common(MAX_ACTIONS)
             ],
             num_requests=len(ended),
             counts=counts,

@@ -42,9 +42,10 @@ from drlctl.controller.recorder import Recorded, Recorder
 from drlctl.controller.roster import ReportingDevice, Sender
 from drlctl.controller.starts import NOT_LOADED, StartingMachines
 from drlctl.controller.votes import MAX_PAIRS, NUM_PAIRS
-from drlctl.envs.cost.speeds import read_reported_speeds
+from drlctl.envs.cost.speeds import TierSpeed, read_reported_speeds
 from drlctl.monitoring.health import blame, judge_node
 from drlctl.policy.model_policy import REFUSAL
+from drlctl.runtime.core.device.routes import hide_neighbour
 from drlctl.runtime.core.policy import DEFAULT_LIMITS, decode_limits
 from drlctl.runtime.host.logs import log_state
 from drlctl.runtime.messages import (
@@ -57,6 +58,7 @@ from drlctl.runtime.messages import (
     NodeReport,
     Rollout,
     RolloutView,
+    Tier,
 )
 from drlctl.runtime.messages.goals import GoalSummary, summarise_goals
 from drlctl.runtime.messages.health import Problem
@@ -451,7 +453,7 @@ class Supervisor:
             origin = origins.get(ended.request_id)
             if origin is None:
                 _, shown_cost = self._measure_cost(ended, self._find_release(ended))
-                self.history.add(device.name, ended, shown_cost)
+                self.history.add(device.name, ended, shown_cost, neighbours=report.neighbour_names)
                 continue
 
             record = self._count_observed_request(device, ended, origin)
@@ -486,8 +488,13 @@ class Supervisor:
         observation = origin.observation
         speeds = read_reported_speeds(report.nodes, observation.version)
         policy = loaded.find_policy(origin)
-        basis = None if policy is None else DecisionBasis(policy, speeds, report.drift)
-        self.history.add(device.name, ended, shown_cost, origin, basis)
+        neighbours = report.neighbour_names
+        seen_speeds = speeds
+        if observation.route in neighbours:
+            seen_speeds = speeds | self._read_speed_as_edge(observation.route, observation.version)
+            observation = hide_neighbour(observation)
+        basis = None if policy is None else DecisionBasis(policy, seen_speeds, report.drift)
+        self.history.add(device.name, ended, shown_cost, origin, basis, neighbours=neighbours)
 
         in_use = self.loaded.policies.get(observation.model)
         if in_use is None or not in_use.cost_model.fits_version(observation.version):
@@ -502,6 +509,13 @@ class Supervisor:
             digest=origin.digest,
             ended=ended,
             cost=cost,
+        )
+
+    def _read_speed_as_edge(self, name: str, version: str) -> dict[Tier, TierSpeed]:
+        """A device's speed as the neighbours that borrow it see it; empty if it does not report."""
+        own = [one.report.nodes[:1] for one in self.devices.values() if one.name == name]
+        return read_reported_speeds(
+            [replace(node, tier="edge") for each in own for node in each], version
         )
 
     def _find_release(self, ended: Ended) -> LoadedRelease:

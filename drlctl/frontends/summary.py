@@ -40,6 +40,7 @@ def report_computation(response: InferenceResponse) -> dict[str, str | float | b
         "exact": response.exact,
         "produced_by": response.produced_by,
         "computed_on": response.computed_on,
+        **({"neighbour": outcome.route} if outcome.is_on_neighbour else {}),
         "variant": decision.variant if decision is not None else "",
         "decision": decision.label() if decision is not None else "",
         "decided_by": outcome.decided_by,

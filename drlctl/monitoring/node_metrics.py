@@ -44,6 +44,11 @@ EVENTS: dict[str, str] = {
     "decided_again": "An upstream node lost, rejected or failed a request, which was then retried.",
     "overdue": "The upstream response was overdue, so the device hedged the request locally.",
     "audits": "The device audited a degraded response against the full model.",
+    "lent": "The device answered a request of a neighbour.",
+    "lent_returned": (
+        "The device accepted a neighbour's request but did not answer it, usually because it"
+        " needed its workers itself."
+    ),
     "edge_changes": (
         "The device switched to another edge, because its edge was lost, stopped or moved."
     ),
@@ -246,8 +251,8 @@ NODE_METRICS = (
     NodeMetric(
         "drlctl_device_decisions_total",
         "counter",
-        "Device only: finished requests by decision.  `place`: the tiers that compute.  `exit`:"
-        " the last one that may be used",
+        "Device only: finished requests by decision.  `place`: the tiers that compute, or"
+        " `neighbour`.  `exit`: the last one that may be used",
         {
             "model": (),
             "variant": (),

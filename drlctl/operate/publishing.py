@@ -39,6 +39,7 @@ from drlctl.runtime.artifacts.manifest import Manifest, load_manifest, store_sim
 from drlctl.runtime.artifacts.release import Release, ReleasedModel, ReleasedMove
 from drlctl.runtime.artifacts.version import compute_version
 from drlctl.runtime.config.factories import identify_code
+from drlctl.runtime.core.peers.neighbours import select_sharing
 from drlctl.runtime.core.topology import Topology
 from drlctl.runtime.energy.radio import compute_wake_cost
 from drlctl.runtime.errors import (
@@ -53,11 +54,13 @@ from drlctl.runtime.inference.engine import have_same_outputs
 from drlctl.runtime.messages import IDLE_PERIOD_S
 from drlctl.runtime.storage.files import copy_files
 from drlctl.runtime.storage.measurements import measure_once
+from drlctl.site.members import has_members, read_members
 from drlctl.site.releases import Order, ReleaseFolder, RolloutMode, read_site_key
 from drlctl.site.site_config import (
     apply_settings,
     check_change,
     drop_unreadable_keys,
+    format_for_release,
     format_site_config,
     list_changes,
     list_values,
@@ -156,7 +159,9 @@ def publish(
         draft = replace(
             base,
             models=models,
-            site_config=name_models(_drop_password(text, tell), [one.model for one in models]),
+            site_config=format_for_release(
+                name_models(_drop_password(text, tell), [one.model for one in models])
+            ),
             moves=_merge_moves(base, move),
         )
         _check_speeds(parse_site_config(text).topology, folder.manifest(models[0]).full_reference_s)
@@ -167,7 +172,25 @@ def publish(
         if before:
             for line in list_changes(before, release.site_config).values():
                 tell(line)
+            _tell_sharing(site, before, release.site_config, tell)
         return release, folder.order(release.number, mode, base.number if before else 0)
+
+
+def _tell_sharing(site: Path, before: str, after: str, tell: Callable[[str], None]) -> None:
+    """Name the devices that will see each other's inputs, if a release changes who they are."""
+    patterns = parse_site_config(after).topology.neighbours
+    if not has_members(site) or "topology.neighbours" not in list_changes(before, after):
+        return
+
+    devices = [one.name for one in read_members(site).machines if one.tier == "device"]
+    for pattern in patterns:
+        if not select_sharing(devices, [pattern]):
+            tell(
+                f"warning: no device is called {pattern}; one that joins with that name will share"
+            )
+    sharing = select_sharing(devices, patterns)
+    if len(sharing) > 1:
+        tell(f"{', '.join(sharing)} will compute for each other, and see each other's inputs")
 
 
 def serves_network(site: Path, model_dir: Path) -> bool:

@@ -57,6 +57,7 @@ def print_status(status: SystemStatus, file: TextIO, since: str = "since the sta
             for node in nodes
             for line in _describe_edges(node, is_alone=status.routes.num_devices <= 1)
         ],
+        [_describe_sharing(device) for device in devices if device.neighbours],
         [*_describe_models(status), *_describe_autonomy(status), *_describe_software(status)],
         _describe_responses(devices, since) if devices else [],
         _tabulate_decisions([one for device in devices for one in device.decisions]),
@@ -154,6 +155,20 @@ def _describe_edges(node: StatusReport, *, is_alone: bool) -> list[str]:
             else f"{node.name} knows {which}: {edge.state}"
         )
     return lines
+
+
+def _describe_sharing(device: StatusReport) -> str:
+    """A device's neighbours, and how much work it has exchanged with them."""
+    neighbours = ", ".join(f"{one.edge} ({one.state})" for one in device.neighbours)
+    num_borrowed = sum(
+        one.num_requests
+        for one in device.decisions
+        if one.place.endswith("neighbour") and one.status in ANSWERED
+    )
+    return (
+        f"{device.name} shares with {neighbours}: they answered {num_borrowed} of its requests, and"
+        f" it answered {device.counters.get('lent', 0)} of theirs"
+    )
 
 
 def _describe_models(status: SystemStatus) -> list[str]:

@@ -121,7 +121,7 @@ class Annotator:
             example=example,
             decision=decision,
             decision_label=decision.label() if decision is not None else "",
-            placement=self._describe_placement(decision),
+            placement=self._describe_placement(decision, outcome),
             decided_by="fallback" if has_fallback_decided else outcome.decided_by,
             is_replaced=choice is not None and choice.is_replaced,
             decision_s=self._get_decision_s(outcome, choice),
@@ -146,12 +146,12 @@ class Annotator:
             terms[TRAINING_TERM] = job_cost / num_requests
         return terms
 
-    def _describe_placement(self, decision: Decision | None) -> str:
+    def _describe_placement(self, decision: Decision | None, outcome: Outcome) -> str:
         """The tiers that a decision uses; empty without a decision, or if the exits are unknown."""
         exit_ends = self._sources.exit_ends
         if decision is None or exit_ends is None:
             return ""
-        return describe_placement(decision, exit_ends)
+        return describe_placement(decision, exit_ends, is_on_neighbour=outcome.is_on_neighbour)
 
     def _forecast(self, choice: TimedDecision | None, decision: Decision | None) -> float | None:
         """The prediction for the policy's choice.

@@ -6,15 +6,19 @@ from drlctl.runtime.messages import TIERS, Decision
 from drlctl.runtime.transport.codecs.payload import IDENTITY
 
 
-def describe_placement(decision: Decision, exit_ends: tuple[int, ...]) -> str:
+def describe_placement(
+    decision: Decision, exit_ends: tuple[int, ...], *, is_on_neighbour: bool = False
+) -> str:
     """The tiers that run stages, like `device+edge`.
 
     Args:
         decision: The decision to describe.
         exit_ends: The number of stages up to each exit of the model.
+        is_on_neighbour: Whether another device takes the place of the edge.
     """
     bounds = (0, *decision.cuts, exit_ends[decision.exit])
-    stages = zip(TIERS, bounds, bounds[1:], strict=False)
+    places = ("device", "neighbour", "cloud") if is_on_neighbour else TIERS
+    stages = zip(places, bounds, bounds[1:], strict=False)
     return "+".join(tier for tier, start, stop in stages if stop > start)
 
 

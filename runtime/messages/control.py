@@ -237,6 +237,8 @@ class StatusReport(Tagged, kw_only=True):
     """Of a device: the timeout that goes with `deadline_s`."""
     verdicts: SloVerdicts = ()
     """Of a device with an SLO: whether it can meet it with each model."""
+    neighbours: RouteReports = ()
+    """Of a device: those with which it shares."""
 
 
 class ControllerReport(Tagged, kw_only=True):

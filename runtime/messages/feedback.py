@@ -277,6 +277,13 @@ class DeviceReport(Tagged, kw_only=True):
         | msgspec.UnsetType
     ) = msgspec.UNSET
     """For the releases that last had requests. Unset outside a site, and up to version 0.4."""
+    neighbours: RouteReports | msgspec.UnsetType = msgspec.UNSET
+    """Unset unless the device shares with others."""
+
+    @property
+    def neighbour_names(self) -> frozenset[str]:
+        """The routes that lead to other devices."""
+        return frozenset(neighbour.edge for neighbour in self.neighbours or ())
 
     @property
     def origins_by_id(self) -> dict[int, DecisionOrigin]:

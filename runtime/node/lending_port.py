@@ -11,6 +11,7 @@ import logging
 import secrets
 import time
 from collections.abc import Sequence
+from contextlib import ExitStack
 from pathlib import Path
 from typing import NamedTuple
 
@@ -22,7 +23,7 @@ from drlctl.runtime.messages import Cancel, Ping, Work
 from drlctl.runtime.node.config import NodeConfig
 from drlctl.runtime.transport.codecs.raw import Frame
 from drlctl.runtime.transport.frames import unseal
-from drlctl.runtime.transport.sockets import Context, Router
+from drlctl.runtime.transport.sockets import Context
 from drlctl.runtime.transport.tcp_model import estimate_traffic
 
 log = logging.getLogger(__name__)
@@ -76,22 +77,23 @@ class LendingPort:
         self._keys = _NeighbourKeys(Path(sharing.keys)) if sharing.keys else None
         self.admit(sharing.neighbours)
 
-        # A ZeroMQ context can have only one listening socket with keys.
-        self._context = Context()
-        self._context.keyring = self._keys
-        try:
-            self.router = self._listen(sharing.listen)
-        except InvalidConfig:
-            self._context.close()
-            raise
-
-    def _listen(self, addresses: Sequence[str]) -> Router:
-        for address in addresses[:-1]:
+        *preferred, last = sharing.listen
+        for address in preferred:
             try:
-                return self._context.open_router(address)
+                self._listen(address)
             except InvalidConfig as exc:
                 log.debug("trying another port for neighbours: %s", exc)
-        return self._context.open_router(addresses[-1])
+            else:
+                return
+        self._listen(last)
+
+    def _listen(self, address: str) -> None:
+        """Open the socket in a context of its own, which can only ever have one with keys."""
+        with ExitStack() as undo:
+            self._context = undo.enter_context(Context())
+            self._context.keyring = self._keys
+            self.router = self._context.open_router(address)
+            undo.pop_all()
 
     def admit(self, neighbours: Sequence[Holder]) -> None:
         """Take messages from exactly these neighbours from now on."""

@@ -104,10 +104,18 @@ def explain(request: Request, policies: Mapping[str, ModelPolicy]) -> Explanatio
         taken = course.decisions[-1]
         policy_name = request.find_policy_name(taken.decision.model)
         decider = describe_decider(taken.decided_by, taken.reason, policy_name)
-        chosen = describe_reported(taken.decision, policies)
+        chosen = describe_reported(
+            taken.decision, policies, is_on_neighbour=request.has_seen_neighbour
+        )
         if origin is not None and request.basis is not None:
             with np.errstate(all="ignore"):
-                candidates = _list_candidates(origin, request.basis, taken, _find_failover(course))
+                candidates = _list_candidates(
+                    origin,
+                    request.basis,
+                    taken,
+                    _find_failover(course),
+                    is_on_neighbour=request.has_seen_neighbour,
+                )
 
     return Explanation(
         request=make_row(request, policies),
@@ -153,8 +161,18 @@ def _fit_cost_model(basis: DecisionBasis, reason: Reason, taken: Sequence[Decisi
 
 
 def _list_candidates(
-    origin: DecisionOrigin, basis: DecisionBasis, taken: DecisionReport, failover: Decision | None
+    origin: DecisionOrigin,
+    basis: DecisionBasis,
+    taken: DecisionReport,
+    failover: Decision | None,
+    *,
+    is_on_neighbour: bool,
 ) -> list[Candidate]:
+    if is_on_neighbour:  # the basis has that neighbour's own speed
+        device, edge, cloud = origin.observation.nodes
+        nodes = device, replace(edge, time_factor=1.0), cloud
+        origin = replace(origin, observation=replace(origin.observation, nodes=nodes))
+
     chosen = taken.decision.to_candidate()
     failover = None if failover is None else failover.to_candidate()
     used = [chosen] if failover is None else [chosen, failover]
@@ -190,7 +208,7 @@ def _list_candidates(
     }
     return [
         Candidate(
-            choice=describe_choice(model.decisions[index], model),
+            choice=describe_choice(model.decisions[index], model, is_on_neighbour=is_on_neighbour),
             is_chosen=model.decisions[index] == chosen,
             is_failover=model.decisions[index] == failover,
             is_masked=not predicted.allowed[0, index],

@@ -80,12 +80,16 @@ def _describe_silence(reports: Sequence[DeviceReport]) -> str:
 
 def _describe_serving(recent: Sequence[Request], policies: Mapping[str, ModelPolicy]) -> str:
     """Describe the requests of the latest reports."""
-    latest = [each.ended for each in recent if each.at_s > recent[0].at_s - STEP_S]
-    answered = [each for each in latest if each.status in ANSWERED]
+    latest = [each for each in recent if each.at_s > recent[0].at_s - STEP_S]
+    answered = [each for each in latest if each.ended.status in ANSWERED]
     if 2 * len(answered) < len(latest):
         return "Most requests are failing."
 
-    choices = [describe_reported(each.decision, policies) for each in answered if each.decision]
+    choices = [
+        describe_reported(each.ended.decision, policies, is_on_neighbour=each.is_on_neighbour)
+        for each in answered
+        if each.ended.decision
+    ]
     if not choices:
         return "Serving reused responses."
 
@@ -93,7 +97,7 @@ def _describe_serving(recent: Sequence[Request], policies: Mapping[str, ModelPol
     detail, is_always = _find_usual([each.detail for each in choices if each.place == place])
     where = f"on the {place}" if is_everywhere else f"mainly on the {place}"
     how = f" with {detail}" if is_always else f", most often with {detail}"
-    is_mostly_late = 2 * sum(each.status == "ok" for each in latest) < len(latest)
+    is_mostly_late = 2 * sum(each.ended.status == "ok" for each in latest) < len(latest)
     misses = " Most requests miss the SLO." if is_mostly_late else ""
     return f"Serving {where}{how}.{misses}"
 

@@ -59,7 +59,7 @@ const sentence = (text) => endSentence(`${text[0].toUpperCase()}${text.slice(1)}
 const small = (text) => html("small", "", text);
 const meter = (share) => styled(html("div", "meter"), { share: `${Math.min(share, 1) * 100}%` });
 const choice = ({ place, detail }) => html("span", "", `${place} `, small(detail));
-const via = ({ route }) => route && snapshot.routes.edges.length > 1 && small(`, via ${route}`);
+const via = ({ route, choice: { place } }) => route && (snapshot.routes.edges.length > 1 || place.endsWith("neighbour")) && small(`, via ${route}`);
 const isAnswered = ({ status }) => ["ok", "late"].includes(status);
 // The controller puts commands in backticks, and an arrow between an old and a new value.
 const withCode = (text) => text.split("`").map((part, index) => (index % 2 ? html("code", "", part) : part.replaceAll(" -> ", " → ")));
@@ -188,6 +188,9 @@ function drawTopology({ devices, num_devices, num_faulty }) {
   select.hidden = devices.length < 2;
   const listed = num_devices > devices.length ? ` The list has ${devices.length}, the least healthy first.` : "";
   fill("#totals", num_devices > 1 && `${num_devices} devices: ${num_faulty} with a problem.${listed}`);
+  // A RouteReport arrives as an array.
+  const neighbours = (device?.neighbours ?? []).map(([name, state, , , , , , numSent]) => `${name} (${state}, was sent ${numSent} requests)`);
+  fill("#neighbours", neighbours.length > 0 && `Neighbours of ${device.name}: ${neighbours.join(", ")}.`);
   fill("#emulated", device?.emulated && "Speeds or links are emulated");
   if (!device) return fill("#topology", html("p", "soft", "No device is connected. Add one with drlctl join."));
   const above = tiersOf(device).slice(1).flatMap((tier, index) => [link(device, LINKS[index], index), node(device, tier, index + 1)]);

@@ -165,7 +165,11 @@ def _build_view(device: ReportingDevice, requests: Sequence[Request], span_s: fl
     # A tier that is not reached has no report.
     cores = [*(node.cores for node in device.report.nodes), 1, 1, 1]
     home = device.report.routes[0].edge if device.report.routes else ""
-    at_home = [request for request in requests if request.ended.route in ("", home) or not home]
+    at_home = [
+        request
+        for request in requests
+        if request.ended.route in ("", home) or not (home or request.is_on_neighbour)
+    ]
 
     # The view shows only the home edge, so requests over other routes do not count for the edge and
     # the links.
@@ -190,7 +194,7 @@ def make_row(request: Request, policies: Mapping[str, ModelPolicy]) -> RequestRo
         number=request.number,
         unix_s=request.unix_s,
         device=request.device,
-        choice=describe_reported(ended.decision, policies),
+        choice=describe_reported(ended.decision, policies, is_on_neighbour=request.is_on_neighbour),
         status=ended.status,
         latency_s=ended.latency_s,
         deadline_s=ended.deadline_s,

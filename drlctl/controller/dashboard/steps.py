@@ -80,7 +80,7 @@ def list_steps(request: Request, policies: Mapping[str, ModelPolicy]) -> list[St
     for report in course.decisions:
         actions.append(_describe_decision(request, report, policies))
         actions += [
-            _describe_attempt(ended, attempt, policies)
+            _describe_attempt(request, attempt, policies)
             for attempt in course.attempts
             if attempt.is_late == report.is_late
         ]
@@ -120,7 +120,8 @@ def _describe_decision(
     decider = describe_decider(
         report.decided_by, report.reason, request.find_policy_name(report.decision.model)
     )
-    text = f"{decider} chose {_name_action(report.decision, policies)}"
+    is_lent = request.has_seen_neighbour and not report.is_late
+    text = f"{decider} chose {_name_action(report.decision, policies, is_on_neighbour=is_lent)}"
     if report.decision.pin is not None:
         text += ", without drlctl's failover"
     if report.is_late:
@@ -129,12 +130,13 @@ def _describe_decision(
 
 
 def _describe_attempt(
-    ended: Ended, attempt: AttemptReport, policies: Mapping[str, ModelPolicy]
+    request: Request, attempt: AttemptReport, policies: Mapping[str, ModelPolicy]
 ) -> Step:
+    ended = request.ended
     kind: StepKind
     began_s = attempt.began_s
     if attempt.is_delivered:
-        kind, result = "answered", f"answered{_describe_parts(ended)}"
+        kind, result = "answered", f"answered{_describe_parts(request)}"
         began_s = max(began_s, min(measure_wait_s(ended), attempt.ended_s))  # after the queue
     elif attempt.status is None:
         kind, result = "cancelled", "cancelled without a response"
@@ -144,26 +146,35 @@ def _describe_attempt(
         kind, result = "failed", f"failed ({attempt.cause or FAILURES[attempt.status]})"
 
     title = "Failover to" if attempt.is_failover else "Attempt on"
-    action = _name_action(attempt.decision, policies, attempt.route)
+    is_lent = attempt.route in request.neighbours
+    action = _name_action(attempt.decision, policies, attempt.route, is_on_neighbour=is_lent)
     return Step(kind, began_s, attempt.ended_s, f"{title} {action}: {result}")
 
 
-def _name_action(decision: Decision, policies: Mapping[str, ModelPolicy], route: str = "") -> str:
-    choice = describe_reported(decision, policies)
+def _name_action(
+    decision: Decision,
+    policies: Mapping[str, ModelPolicy],
+    route: str = "",
+    *,
+    is_on_neighbour: bool,
+) -> str:
+    choice = describe_reported(decision, policies, is_on_neighbour=is_on_neighbour)
     via = f" via {route}" if route and route not in choice.place.split("+") else ""
     return f"{choice.place}{via} ({choice.detail})"
 
 
-def _describe_parts(ended: Ended) -> str:
+def _describe_parts(request: Request) -> str:
     """The large parts of the attempt that has answered, the longest first."""
+    ended = request.ended
+    server = "neighbour" if request.is_on_neighbour else "edge"
     _, edge_queue_s, cloud_queue_s = ended.queue_s
     device_s, edge_s, cloud_s = ended.busy_s
     uplink_s, wan_s = ended.transfer_s
     parts_s = {
         "computing on the device": device_s,
         "on the uplink": uplink_s,
-        "in the edge's queue": edge_queue_s,
-        "computing on the edge": edge_s,
+        f"in the {server}'s queue": edge_queue_s,
+        f"computing on the {server}": edge_s,
         "on the wan": wan_s,
         "in the cloud's queue": cloud_queue_s,
         "computing in the cloud": cloud_s,

@@ -209,7 +209,7 @@ def fit_site_scenario(
     machines = read_members(site).machines
     device_names = [machine.name for machine in machines if machine.tier == "device"]
     recorded = read_timelines(site)
-    notices = described.topology.describe_emulation()
+    notices = [*described.topology.describe_emulation(), *_describe_sharing(wanted)]
     scratch = Path(tempfile.mkdtemp(prefix="drlctl-"))
     atexit.register(shutil.rmtree, scratch, ignore_errors=True)
 
@@ -305,6 +305,12 @@ def read_timelines(site: Path) -> list[Timeline]:
                 timelines.append(Timeline(of_version))
     newest_s = max((one.requests[-1].at_s for one in timelines), default=0.0)
     return [one for one in timelines if one.requests[-1].at_s >= newest_s - STALE_S]
+
+
+def _describe_sharing(scenario: Scenario) -> list[str]:
+    if scenario.topology.neighbours:
+        return ["the simulated devices do not share, although the site's devices do"]
+    return []
 
 
 def _choose_devices(recorded: Sequence[Timeline], notices: list[str]) -> list[Timeline]:

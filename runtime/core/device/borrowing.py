@@ -26,6 +26,7 @@ from drlctl.runtime.core.estimator import NOTHING_AHEAD, WorkAhead
 from drlctl.runtime.core.latency import SAFETY_SHARE, is_safe
 from drlctl.runtime.core.machine import NodeMachine
 from drlctl.runtime.core.node_spec import Plan
+from drlctl.runtime.core.peers.neighbours import has_version
 from drlctl.runtime.core.peers.table import Peer
 from drlctl.runtime.core.request import Attempt
 from drlctl.runtime.messages.common import LossLevel
@@ -135,8 +136,4 @@ def _can_compute(peer: Peer, request: DeviceRequest) -> bool:
     up = peer.connection
     if not (up.takes_work and up.last_telemetry):
         return False
-
-    node = up.last_telemetry[0]
-    hosted = request.hosted
-    has_version = node.versions.get(hosted.manifest.model) == hosted.version
-    return has_version or hosted.version in node.other_versions
+    return has_version(up.last_telemetry[0], request.hosted.manifest.model, request.hosted.version)

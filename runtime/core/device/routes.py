@@ -37,6 +37,7 @@ from drlctl.runtime.messages import (
     LinkView,
     NodeTelemetry,
     NodeView,
+    Observation,
     RouteView,
     Tier,
 )
@@ -355,6 +356,22 @@ class Routes:
         if server.tier == "cloud":
             return factor * compute_cloud_time_factor(hosted.manifest)
         return factor
+
+
+def hide_neighbour(observation: Observation) -> Observation:
+    """An observation whose route is a neighbour, as it would have been without that neighbour."""
+    servers = observation.routes[:-1]
+    route = servers[0] if servers else NO_ROUTE
+    return replace(
+        observation,
+        nodes=(observation.nodes[0], route.edge, route.cloud),
+        links=(route.uplink, route.wan),
+        route=route.name,
+        routes=servers if len(servers) > 1 else (),
+        neighbours_load=route.neighbours_load,
+        contention=route.contention,
+        num_other_devices=route.num_other_devices,
+    )
 
 
 def _list_usable(views: Sequence[RouteView], failing: Sequence[list[Tier]]) -> list[int]:

@@ -13,6 +13,8 @@ from fnmatch import fnmatchcase
 from drlctl.runtime.core.events import Connect
 from drlctl.runtime.core.peers.connection import Connection
 from drlctl.runtime.core.peers.table import Peer, Peers
+from drlctl.runtime.messages import NodeTelemetry
+from drlctl.runtime.messages.route_map import READY, SILENT, RouteReport
 
 # This value is a judgement, and does not come from a measurement.
 MAX_NEIGHBOURS = 8
@@ -57,3 +59,25 @@ def use_neighbours(peers: Peers, addresses: Mapping[str, str], like: Connection)
     edges = [peer for peer in peers.active if not peer.connection.leads_to_neighbour]
     peers.active = [*edges, *peers.neighbours.values()]
     return Connect(addresses=frozenset(peers.neighbours), are_neighbours=True)
+
+
+def has_version(node: NodeTelemetry, model: str, version: str) -> bool:
+    """Whether a node holds this version of a model."""
+    return node.versions.get(model) == version or version in node.other_versions
+
+
+def report_neighbours(peers: Peers, versions: Mapping[str, str]) -> tuple[RouteReport, ...]:
+    """The neighbours for a status, of a device that has these versions of its models."""
+    return tuple(
+        RouteReport(edge=peer.label, state=_describe_state(peer, versions), num_sent=peer.num_sent)
+        for peer in peers.neighbours.values()
+    )
+
+
+def _describe_state(peer: Peer, versions: Mapping[str, str]) -> str:
+    up = peer.connection
+    if not (up.takes_work and up.last_telemetry):
+        return SILENT
+    if not any(has_version(up.last_telemetry[0], *each) for each in versions.items()):
+        return "has another version of the model"
+    return READY

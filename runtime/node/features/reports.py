@@ -40,6 +40,7 @@ from drlctl.runtime.core.events import (
 from drlctl.runtime.core.machine import NodeMachine
 from drlctl.runtime.core.peers.connection import Connection
 from drlctl.runtime.core.peers.heartbeat import find_next_multiple, hurry
+from drlctl.runtime.core.peers.neighbours import report_neighbours
 from drlctl.runtime.core.plugins import Extension, Notice, RequestHook, RestChanged
 from drlctl.runtime.host.software import SOFTWARE_VERSION
 from drlctl.runtime.messages import (
@@ -405,6 +406,7 @@ class DeviceReports(Extension, RequestHook[DeviceRequest]):
             goals=self.view_goals(at_s),
             policy=self.view,
             verdicts=self._judge_slo(at_s),
+            neighbours=self._report_neighbours(),
         )
 
     def report_at(self, at_s: float) -> None:
@@ -480,6 +482,7 @@ class DeviceReports(Extension, RequestHook[DeviceRequest]):
             release=self._releases.view,
             condition=node.condition,
             routes=self._report_routes(at_s),
+            neighbours=self._report_neighbours() or msgspec.UNSET,
             rate_per_s=self._rate_per_s,
             num_in_flight=len(self._device.requests),
             slo_totals=(node.counters["slo_on_time"], node.counters["slo_missed"]),
@@ -548,10 +551,14 @@ class DeviceReports(Extension, RequestHook[DeviceRequest]):
             return self._edges.list_reports(at_s)
         return ()
 
+    def _report_neighbours(self) -> tuple[RouteReport, ...]:
+        return report_neighbours(self._node.peers, self._node.models.versions)
+
     def _summarise_state(self, verdicts: SloVerdicts, at_s: float) -> object:
         """A value that changes with any state of which the controller should hear at once."""
         node = self._node
-        routes = [(route.edge, route.state) for route in self._report_routes(at_s)]
+        reports = (*self._report_routes(at_s), *self._report_neighbours())
+        routes = [(route.edge, route.state) for route in reports]
         return (
             len(node.collect_telemetry(at_s)),
             self.view,
