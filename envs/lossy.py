@@ -21,6 +21,7 @@ from drlctl.runtime.errors import InvalidConfig, describe_unknown_name
 from drlctl.runtime.models.spec.variant_names import FORM_NAMES, GRAPH_NAMES
 from drlctl.runtime.models.spec.zoo import ZOO
 from drlctl.runtime.transport.codecs import CODECS, is_for_images
+from drlctl.runtime.transport.codecs.video import QUANTISERS
 
 DEFAULT_CODECS = ("jpeg20", "webp1", "webp30")
 RENAMED_KEYS = {
@@ -103,6 +104,7 @@ class LossyConfig(Config, kw_only=True):
             *FORM_NAMES,
             *GRAPH_NAMES,
             *map(name_codec, CODECS),
+            *QUANTISERS,
             *variants,
         }
         for name in self.named:

@@ -10,6 +10,7 @@ separate arrays, which may be None.
 
 from __future__ import annotations
 
+import itertools
 from typing import Any
 
 import numpy as np
@@ -19,6 +20,7 @@ from drlctl.runtime.core.reports.trends import advance_trends
 from drlctl.runtime.errors import InvalidInput
 from drlctl.runtime.messages import JobView, Observation, Trends
 from drlctl.runtime.messages.common import LossLevel
+from drlctl.runtime.transport.codecs.video import VIDEO_CODECS
 
 JOB_ROWS = (
     "num_rounds",
@@ -55,6 +57,10 @@ USUAL_MACHINES = (1.0, 1.0, 0.0, 0.0)
 """A column of `RawState.machines` for the machines of the cost model."""
 MAX_SCALE = 1e4
 """Limit of `RawState.input_scale` and of its inverse, which keeps products finite in float32."""
+VIDEO_ROW = {
+    offer: row for row, offer in enumerate(itertools.product(("edge", "cloud"), VIDEO_CODECS))
+}
+"""A server's tier and a video codec -> their row in `RawState.video`."""
 
 
 class _RawField:
@@ -94,6 +100,8 @@ class RawState:
         input_scale: [N] the sizes of the inputs relative to the typical one. None if all are 1.
         max_loss: [N] the values of `Observation.max_loss`. None if all accept a degraded response.
         pressure: [N] the values of `Observation.pressure`. None if all are 0.
+        video: [2, VIDEO_ROW, N] the bytes and then the seconds of `Observation.video`, and 0 for a
+            codec that is not offered. None if none is.
     """
 
     __slots__ = (
@@ -108,6 +116,7 @@ class RawState:
         "pressure",
         "prices",
         "tensor_bytes",
+        "video",
     )
 
     # The rows in their order. Those that envs/cost/latency.py uses together are adjacent.
@@ -161,6 +170,7 @@ class RawState:
         input_scale: FloatArray | None = None,
         max_loss: FloatArray | None = None,
         pressure: FloatArray | None = None,
+        video: FloatArray | None = None,
     ) -> None:
         """Use a matrix [fields, N] with the rows RAW_FIELDS, without a copy."""
         self.matrix = matrix
@@ -173,6 +183,7 @@ class RawState:
         self.prices = prices
         self.max_loss = max_loss
         self.pressure = pressure
+        self.video = video
         self.input_scale = None if input_scale is None else _clip_scale(input_scale)
 
     @classmethod
@@ -203,6 +214,8 @@ class RawState:
             raw.max_loss = np.array([observation.max_loss], float)
         if observation.pressure:
             raw.pressure = np.array([observation.pressure])
+        if observation.video:
+            raw.video = _tabulate_offers([observation])
         return raw
 
     def _set_input_size(self, observation: Observation) -> None:
@@ -259,6 +272,7 @@ class RawState:
             input_scale=scales if (scales != 1).any() else None,
             max_loss=max_loss if (max_loss < LossLevel.DEGRADED).any() else None,
             pressure=pressure if pressure.any() else None,
+            video=_tabulate_offers(observations),
         )
 
     def part(self, columns: slice | np.ndarray) -> RawState:
@@ -292,6 +306,18 @@ ROW = {name: index for index, name in enumerate(RAW_FIELDS)}
 
 def _clip_scale(input_scale: FloatArray) -> FloatArray:
     return input_scale.clip(1 / MAX_SCALE, MAX_SCALE)
+
+
+def _tabulate_offers(observations: list[Observation]) -> FloatArray | None:
+    """The array `RawState.video`."""
+    if not any(observation.video for observation in observations):
+        return None
+    video = np.zeros((2, len(VIDEO_ROW), len(observations)))
+    for column, observation in enumerate(observations):
+        for offer in observation.video:
+            if (row := VIDEO_ROW.get((offer.tier, offer.codec))) is not None:
+                video[:, row, column] = offer.num_bytes, offer.coding_s
+    return video
 
 
 def _list_values(observation: Observation) -> tuple[tuple[float, ...], ...]:

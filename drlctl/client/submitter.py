@@ -35,6 +35,7 @@ from drlctl.runtime.inference.predictions import list_optional_outputs
 from drlctl.runtime.messages import Outcome, Submit
 from drlctl.runtime.messages.common import Fraction, NotNegative, OmittedOutputs, Positive
 from drlctl.runtime.transport.codecs.payload import IDENTITY, NO_PAYLOAD, pack
+from drlctl.runtime.transport.frame_packets import FramePackets
 from drlctl.runtime.transport.multiplexer import Multiplexer, Reply
 from drlctl.runtime.transport.session import Session
 from drlctl.runtime.transport.sockets import Context
@@ -69,7 +70,8 @@ class RequestOptions(TypedDict, total=False):
     stream: str
     """Name of the video stream that this frame belongs to.
 
-    A frame filter reuses the last response for an unchanged frame.
+    A frame filter reuses the last response for an unchanged frame. With graceful degradation,
+    the pixels of a stream's frames may be sent as H.264.
     """
     frame_at_s: NotNegative | None
     """Time of the frame in its stream, such as in a video file; by default the time of its arrival.
@@ -143,6 +145,8 @@ class ServedModel(msgspec.Struct, frozen=True):
 
     After a further break, the description may be out of date.
     """
+    has_video: bool = False
+    """Whether the device takes the packets of a video's frames."""
 
 
 class PreparedRequest(msgspec.Struct, frozen=True):
@@ -408,8 +412,11 @@ class Submitter:
         Raises InvalidTensor for tensors that no message can carry.
         """
         assert self._connection is not None, "it was made before the request's model was known"
+        packets = None
+        if request.input.coded is not None and request.model.has_video:
+            packets = FramePackets.of(request.input.coded, request.input.tensors[0])
         return self._connection.send(
-            request.submit, pack(request.input.tensors, codec), request.began_at_s
+            request.submit, pack(request.input.tensors, codec), request.began_at_s, packets
         )
 
     def cancel(self, reply: Future[Reply]) -> None:
@@ -462,6 +469,7 @@ class Submitter:
                         status.deadline_s or DEADLINE_S,
                         status.timeout_s,
                         num_breaks,
+                        any(node.has_video for node in status.telemetry[:1]),
                     )
         raise UnknownModel(f"{address}: {describe_unknown_name('model', name, status.models)}")
 

@@ -46,6 +46,7 @@ from drlctl.runtime.profiling.profile import Profile
 from drlctl.runtime.profiling.reference import build_reference_profile
 from drlctl.runtime.storage.measurements import measure_once
 from drlctl.runtime.transport.codecs import is_for_images
+from drlctl.runtime.transport.codecs.video import QUANTISERS
 
 log = logging.getLogger(__name__)
 
@@ -213,6 +214,7 @@ def _warn_of_unused_settings(
     lossy = scenario.lossy
     model = profile.model
     used = {name for decision in useful for name in find_techniques(profile, decision)}
+    used.update(QUANTISERS.keys() & (profile.evidence or {}).keys())  # devices add these decisions
     if any(decision.early_exit for decision in useful):
         used.add(CONFIDENT_EXITS)
 

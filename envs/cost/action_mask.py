@@ -5,7 +5,7 @@
 The first four are constraints. A decision that passes them is *allowed*, and
 `Predictor.find_allowed` (predictor.py) applies them in this order:
 
-1. The decision needs a server that is unreachable.
+1. The decision needs a server that is unreachable, or a video codec that is not offered.
    See `Predictor._find_reachable`.
 2. It reveals more of the input than the request's privacy limit permits.
    See `Predictor._find_private_enough`.
@@ -17,7 +17,7 @@ The first four are constraints. A decision that passes them is *allowed*, and
 The other three are rules of thumb, which choose among the allowed decisions:
 
 5. It computes or encodes on the device, although sending the plain input is faster and costs no
-   more in other respects.
+   more in other respects. A camera's own packets take the place of the plain input.
    See `ActionMask._find_slower_than_plain`.
 6. It encodes the input, although that costs more and the link is not the bottleneck.
    See `ActionMask._find_needless_encodings`.
@@ -44,6 +44,7 @@ from drlctl.envs.cost.predictor import BoolArray, Predictor, Timeline
 from drlctl.envs.cost.throughput import Occupancy
 from drlctl.envs.observation_batch import FloatArray, RawState
 from drlctl.runtime.messages import Decision
+from drlctl.runtime.transport.codecs.video import CAMERA
 
 ROUNDING = 1e-5
 """Relative error of a cost in float32."""
@@ -61,10 +62,20 @@ class ActionMask:
         self._predictor = predictor
         model = predictor.cost_model
         self._occupancy = Occupancy(model)
-        self._plain = np.array(_list_plain_alternatives(model.decisions, model.exit_ends))
+        self._plain = np.array(_list_alternatives(model.decisions, model.exit_ends, "identity"))
         """[D] the index of each decision's plain alternative."""
+        self._camera = np.array(_list_alternatives(model.decisions, model.exit_ends, CAMERA))
+        """The same with a camera's packets."""
+        is_plain = np.array(
+            [each.cuts[0] == 0 and each.codec == "identity" for each in model.decisions]
+        )
+        self._has_camera = (is_plain & (self._camera != np.arange(len(is_plain))))[:, None]
+        """[D, 1] whether a decision sends the plain input, and has such an alternative."""
         self._encoded = np.flatnonzero(
-            [each.cuts[0] == 0 and each.codec != "identity" for each in model.decisions]
+            [
+                each.cuts[0] == 0 and each.codec not in ("identity", CAMERA)
+                for each in model.decisions
+            ]
         )
         """The indices of the decisions that encode the input and send it."""
 
@@ -107,30 +118,42 @@ class ActionMask:
 
         `other_cost` is the result of `compute_other_cost`.
         """
-        is_detour = self._find_slower_than_plain(timeline, other_cost)
-        if self._encoded.size:
-            is_detour[self._encoded] |= self._find_needless_encodings(timeline)
-        return is_detour & allowed.take(self._plain, axis=0)
+        is_detour = self._compare(self._plain, allowed, timeline, other_cost)
+        if timeline.video_bytes is not None:
+            is_detour |= self._compare(self._camera, allowed, timeline, other_cost)
+            is_detour |= self._has_camera & allowed.take(self._camera, axis=0)
+        return is_detour
 
-    def _find_slower_than_plain(self, timeline: Timeline, other_cost: FloatArray) -> BoolArray:
+    def _compare(
+        self, plain: np.ndarray, allowed: BoolArray, timeline: Timeline, other_cost: FloatArray
+    ) -> BoolArray:
+        """Find the detours, given the index of each decision's alternative."""
+        is_detour = self._find_slower_than_plain(plain, timeline, other_cost)
+        if self._encoded.size:
+            is_detour[self._encoded] |= self._find_needless_encodings(plain, timeline)
+        return is_detour & allowed.take(plain, axis=0)
+
+    def _find_slower_than_plain(
+        self, plain: np.ndarray, timeline: Timeline, other_cost: FloatArray
+    ) -> BoolArray:
         """Rule 5: find the decisions that are slower than their plain alternative, and no cheaper.
 
         The time leaves out waiting, and the cost leaves out latency and misses.
         """
         sending_s = timeline.uplink_s + timeline.wan_s
         time_s = timeline.latency_s - timeline.wait_s + LINK_WEIGHT * sending_s
-        is_slower = time_s > time_s.take(self._plain, axis=0)
+        is_slower = time_s > time_s.take(plain, axis=0)
 
         tolerance = ROUNDING * timeline.cost
-        is_no_cheaper = other_cost + tolerance >= other_cost.take(self._plain, axis=0)
+        is_no_cheaper = other_cost + tolerance >= other_cost.take(plain, axis=0)
         return is_slower & is_no_cheaper
 
-    def _find_needless_encodings(self, timeline: Timeline) -> BoolArray:
+    def _find_needless_encodings(self, plain: np.ndarray, timeline: Timeline) -> BoolArray:
         """Rule 6: find the encodings that cost more than a plain input that the link keeps up with.
 
         The result has a row for each decision in `_encoded`.
         """
-        plain = self._plain[self._encoded]
+        plain = plain[self._encoded]
         link_s = timeline.compute_slower_link_s()
         link_keeps_up = link_s < self._occupancy.find_bottleneck_s(timeline.inputs, link_s)
         costs_more = timeline.cost[self._encoded] > timeline.cost[plain]
@@ -138,10 +161,10 @@ class ActionMask:
 
 
 @lru_cache(maxsize=32)
-def _list_plain_alternatives(
-    decisions: tuple[Decision, ...], exit_ends: tuple[int, ...]
+def _list_alternatives(
+    decisions: tuple[Decision, ...], exit_ends: tuple[int, ...], codec: str
 ) -> tuple[int, ...]:
-    """For each decision, find the one that sends the plain input to the same last server.
+    """For each decision, find the one that sends the input in `codec` to the same last server.
 
     Returns their indices, [D]. A decision that has no such alternative gets its own index.
     """
@@ -151,10 +174,12 @@ def _list_plain_alternatives(
         p, q = decision.cuts
         end = exit_ends[decision.exit]
         plain_cuts = (0, end) if q == end else (0, 0)
-        plain = replace(decision, cuts=plain_cuts, codec="identity")
+        plain = replace(decision, cuts=plain_cuts, codec=codec)
 
-        works_before_sending = p < end and (p > 0 or decision.codec != "identity")
-        if works_before_sending and plain in indices:
+        # A decision that is partitioned only between servers is no detour, and nor are the packets.
+        is_direct = decision.codec == CAMERA or (decision.codec == "identity" and p == 0)
+        is_replaced = codec == CAMERA and decision.cuts == plain_cuts
+        if p < end and (not is_direct or is_replaced) and plain in indices:
             alternatives.append(indices[plain])
         else:
             alternatives.append(indices[decision])

@@ -35,6 +35,9 @@ from drlctl.runtime.profiling.profile import Profile, read_bits
 from drlctl.runtime.transport.codecs import is_for_images
 from drlctl.runtime.transport.frames import HEADER_BYTES
 
+VIDEO_BYTES = 4000.0
+"""The size of a video codec's message in a cost model. Predictions use the observed one."""
+
 
 class ExitPath(NamedTuple):
     """One exit path of a decision, with its costs."""

@@ -42,7 +42,7 @@ from drlctl.envs.scenario import (
     Scenario,
     Techniques,
 )
-from drlctl.runtime.artifacts.losses import DEFAULT_AGREEMENT, estimate_agreement
+from drlctl.runtime.artifacts.losses import DEFAULT_AGREEMENT, JudgedModel, estimate_agreement
 from drlctl.runtime.artifacts.manifest import look_up_similarity
 from drlctl.runtime.energy.model import ComputePower, RadioPower
 from drlctl.runtime.errors import InvalidConfig, InvalidDecision, InvalidProfile
@@ -50,6 +50,7 @@ from drlctl.runtime.inference.calibration import EscalationRates
 from drlctl.runtime.messages import TIERS, Decision, Speed, Tier
 from drlctl.runtime.messages.common import LossLevel
 from drlctl.runtime.profiling.profile import Cores, LinkProfile, Overheads, Profile
+from drlctl.runtime.transport.codecs import is_for_video, is_lossless
 
 PER_EXIT_PATH = ("exit_path_decision", "exit_path_exit", "exit_path_share", *FACTS)
 """The fields of CostModel that have one entry for each exit path."""
@@ -405,6 +406,11 @@ class CostModel(msgspec.Struct, frozen=True, kw_only=True, dict=True, omit_defau
         return all(decision.cuts[0] for decision in self.decisions)
 
     @cached_property
+    def is_video(self) -> np.ndarray:
+        """Whether each decision has a video codec, bool [D]."""
+        return np.array([is_for_video(decision.codec) for decision in self.decisions])
+
+    @cached_property
     def num_exit_paths(self) -> int:
         """The number of exit paths, called V in array shapes.
 
@@ -513,8 +519,9 @@ class CostModel(msgspec.Struct, frozen=True, kw_only=True, dict=True, omit_defau
             for exit_path, tier in self._list_decodings():
                 change[f"{TIERS[tier]}_s"][exit_path] += self.files.decode_s_per_byte[tier]
                 # The file crosses the links before the tier that decodes it.
-                change["uplink_bytes"][exit_path] = tier > 0
-                change["wan_bytes"][exit_path] = tier > 1
+                is_sent = not is_for_video(self.exit_path_steps[exit_path].codec)
+                change["uplink_bytes"][exit_path] = is_sent and tier > 0
+                change["wan_bytes"][exit_path] = is_sent and tier > 1
         else:
             is_plain = [step.codec == "identity" for step in self.exit_path_steps]
             for name, cuts in zip(("uplink_bytes", "wan_bytes"), self.exit_path_cuts, strict=True):
@@ -676,6 +683,28 @@ def list_valid_decisions(
             if may_exit_early and exit > 0:
                 decisions += _list_placements(profile, techniques, variant, exit, early_exit=True)
     return tuple(decisions)
+
+
+def list_video_decisions(
+    decisions: Sequence[Decision], model: JudgedModel, codecs: Sequence[str]
+) -> list[Decision]:
+    """List the decisions with these video codecs, for those that send the plain input to a server.
+
+    To keep action sets small, they have the last exit, and only `camera` goes with other variants
+    than the full one, on the edge.
+    """
+    last = len(model.exit_ends) - 1
+    on_edge = (0, model.exit_ends[last])
+    found = []
+    for plain in decisions:
+        is_whole = plain.exit == last and not plain.early_exit and plain.first is None
+        if not is_whole or plain.codec != "identity":
+            continue
+        if plain.variant == model.full_variant and plain.cuts in (on_edge, (0, 0)):
+            found += [replace(plain, codec=codec) for codec in codecs]
+        elif plain.cuts == on_edge:
+            found += [replace(plain, codec=codec) for codec in codecs if is_lossless(codec)]
+    return found
 
 
 def _list_placements(

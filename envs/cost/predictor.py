@@ -38,7 +38,8 @@ radio awake anyway.
 The cost model of a network for images describes a file of mean size. `_FileEffects` corrects that
 for each request's size. Such a network may also get tensors. They are not decoded, and are so much
 larger that their correction needs the square of the size. All compute times and payload sizes are
-proportional to a request's `input_scale`.
+proportional to a request's `input_scale`. The bytes of a video codec are those that the observation
+offers (envs/cost/video.py).
 
 `compute_queue_cost` adds what a decision costs other requests, and `find_allowed` applies the
 first four rules of the action mask (envs/cost/action_mask.py).
@@ -77,6 +78,7 @@ from drlctl.envs.cost.latency import (
 )
 from drlctl.envs.cost.model import CostModel
 from drlctl.envs.cost.risk import estimate_miss
+from drlctl.envs.cost.video import VideoEffects
 from drlctl.envs.objective import is_linear, price, price_miss
 from drlctl.envs.observation_batch import ROW, FloatArray, RawState
 from drlctl.runtime.energy.model import RadioStates, estimate_request_joules
@@ -197,6 +199,8 @@ class Timeline:
 
         It is 0 for files, and None if all inputs are files.
         """
+        self.video_bytes: FloatArray | None = None
+        """[paths with a video codec, N]: the offered bytes, minus those of the cost model."""
         self.mixed: Timeline | None = None
         """For a timeline of exit paths, the buffers for each decision's means.
 
@@ -288,6 +292,8 @@ class Predictor:
         if LossLevel.DEGRADED in cost_model.loss_levels:
             self._degradation = DegradationMask(cost_model)
 
+        self._video = VideoEffects(cost_model, dtype) if cost_model.is_video.any() else None
+
         # For the queue cost.
         self._queue_factors = np.array(cost_model.queue_factors, dtype)[:, None]
         self._crowd_factors = np.array(CROWD_QUEUE_FACTORS, dtype)[:, None]
@@ -350,6 +356,10 @@ class Predictor:
 
         np.matmul(self._linear, timeline.inputs.columns, out=timeline.linear)
         self._correct_for_input_size(timeline, raw)
+        timeline.video_bytes = None
+        if self._video is not None and raw.video is not None:
+            terms = timeline.rows[: len(LINEAR)]
+            timeline.video_bytes = self._video.correct(terms, timeline.inputs, raw.video)
         self._fill_latency(timeline)
         self._fill_extra_joules(timeline, had_factors=had_factors)
         self._fill_cost(timeline, raw)
@@ -419,7 +429,7 @@ class Predictor:
     def _fill_cost(self, timeline: Timeline, raw: RawState) -> None:
         """Fill in the price of the expected quantities, including the prices of goals."""
         has_usual_inputs = raw.input_scale is None and raw.tensor_bytes is None
-        if self._charge_prices is not None and has_usual_inputs:
+        if self._charge_prices is not None and has_usual_inputs and timeline.video_bytes is None:
             # A linear price needs only one more matrix product.
             np.matmul(
                 self._charge_prices, timeline.charges_by_decision, out=timeline.cost_by_decision
@@ -515,6 +525,13 @@ class Predictor:
                 decoding_joules = self._files.decoding_joules @ timeline.size_powers[:2]
                 expected.energy_joules[:] -= decoding_joules * (1.0 if scale is None else scale)
 
+        if self._video is not None and timeline.video_bytes is not None:
+            paths = self._video.paths
+            expected.uplink_bytes[paths] += timeline.video_bytes
+            expected.wan_bytes[paths] += timeline.video_bytes * self.uses["wan"][paths]
+            if not self.cost_model.joules:
+                expected.energy_joules[paths] += timeline.video_bytes * self._joules_per_byte
+
         if scale is not None:
             # The modelled energy of computing and of the sending time has the scale already.
             if self.cost_model.joules:
@@ -561,10 +578,26 @@ class Predictor:
         return allowed.T
 
     def _find_reachable(self, raw: RawState) -> BoolArray:
-        """Rule 1: find the decisions that need no unreachable server, [D, N]."""
+        """Rule 1: find the decisions whose servers are reachable with their codecs, [D, N]."""
         reaches_edge = raw.matrix[ROW["edge_reachable"]] > 0
         reaches_cloud = raw.matrix[ROW["cloud_reachable"]] > 0
-        return (reaches_edge | self._without_uplink) & (reaches_cloud | self._without_wan)
+        reachable = (reaches_edge | self._without_uplink) & (reaches_cloud | self._without_wan)
+        if self._video is not None:
+            reachable &= self.find_offered(raw)
+        return reachable
+
+    def find_offered(self, raw: RawState) -> BoolArray:
+        """Find the decisions that have no video codec, or one that the observation offers.
+
+        Args:
+            raw: The N states.
+
+        Returns:
+            Whether that holds for each decision, bool [D, N], or [D, 1] if for all states alike.
+        """
+        if self._video is None or raw.video is None:
+            return ~self.cost_model.is_video[:, None]
+        return self._video.find_offered(raw.video)
 
     def _find_private_enough(self, max_similarity: FloatArray) -> BoolArray:
         """Rule 2: find the decisions that keep each request's privacy limit, [D, N]."""

@@ -413,12 +413,12 @@ class Encoder:
 
         # For the state.
         self._state_matrix = _build_state_matrix(cost_model)
-        self._mean_bytes = float(np.mean(cost_model.uplink_bytes))
-        mean_device_s = float(np.mean(cost_model.device_s))
+        is_usual = ~cost_model.is_video.take(cost_model.exit_path_decision)
+        self._mean_bytes = float(np.mean(np.compress(is_usual, cost_model.uplink_bytes)))
+        mean_device_s = float(np.mean(np.compress(is_usual, cost_model.device_s)))
         self._mean_joules = cost_model.compute_power.compute_above_idle_joules(mean_device_s)
 
         # For the state's summary of the candidates.
-        self._largest_error = float(self._errors.max())
         is_local = cost_model.mean("uplink_bytes")[:, None] == 0
         every = np.ones_like(is_local)
         groups = np.stack([every, every, every, is_local, is_local, ~is_local, ~is_local])
@@ -517,15 +517,18 @@ class Encoder:
 
         state_fields = self._encode_state(raw, timeline, deadline_s, miss_cost)
         state_fields[STATE["log_stakes"]] = np.log(miss_cost / cost_unit) / 2
-        self._summarise(candidate_fields, allowed, state_fields)
+        self._summarise(candidate_fields, allowed, self._predictor.find_offered(raw), state_fields)
         np.minimum(np.maximum(state_fields, -BOUND), BOUND, out=state.T)
 
-    def _summarise(self, candidates: Float32Array, allowed: BoolArray, state: Float32Array) -> None:
+    def _summarise(
+        self, candidates: Float32Array, allowed: BoolArray, offered: BoolArray, state: Float32Array
+    ) -> None:
         """Fill in the fields of the state that summarise the candidates.
 
         Args:
             candidates: The candidates' features, [F, K, N].
             allowed: Whether each candidate is allowed, [K, N].
+            offered: Whether it exists for the request, which a video codec may not.
             state: The state's features, [S, N]. Its fields _SUMMARY are overwritten.
         """
         values = candidates.take(_SUMMARISED, axis=0)
@@ -533,8 +536,10 @@ class Encoder:
         np.maximum.reduce(candidates[_LOADS], out=bottleneck_load)
 
         # These two include the candidates that are not allowed.
-        state[STATE["degraded_load"]] = np.minimum.reduce(bottleneck_load)
-        state[STATE["degraded_error"]] = self._largest_error
+        state[STATE["degraded_load"]] = np.minimum.reduce(
+            bottleneck_load, where=offered, initial=BOUND
+        )
+        state[STATE["degraded_error"]] = np.maximum.reduce(self._errors * offered)
 
         np.maximum(values, self._outside_group, out=values)
         np.minimum.reduce(values, axis=1, where=allowed, initial=BOUND, out=state[_MINIMA])

@@ -14,7 +14,7 @@ import msgspec
 
 from drlctl.runtime.messages import Decision
 from drlctl.runtime.messages.common import LossLevel
-from drlctl.runtime.transport.codecs import is_for_images, is_lossless
+from drlctl.runtime.transport.codecs import is_for_images, is_for_video, is_lossless
 
 EXITS = "exits"
 """The name of the technique that answers before the last exit."""
@@ -250,9 +250,9 @@ def find_techniques(model: JudgedModel, decision: Decision) -> dict[str, str]:
 def name_codec(codec: str) -> str:
     """The technique's name for a lossy codec.
 
-    An image codec like `webp30` keeps its name; `int8+zstd` gives `int8-codec`.
+    A codec like `webp30` or `h264-30` keeps its name; `int8+zstd` gives `int8-codec`.
     """
-    if is_for_images(codec):
+    if is_for_images(codec) or is_for_video(codec):
         return codec
     return codec.partition("+")[0] + CODEC_SUFFIX
 

@@ -28,7 +28,9 @@ from drlctl.runtime.core.peers.table import Peer
 from drlctl.runtime.core.queue.estimates import PayloadSizes, estimate_work
 from drlctl.runtime.core.queue.scheduler import Scheduler
 from drlctl.runtime.core.request import Attempt
+from drlctl.runtime.core.video.sender import forecast
 from drlctl.runtime.messages import TIERS, LinkView
+from drlctl.runtime.transport.codecs import is_for_video
 from drlctl.runtime.transport.frames import BytesOf
 from drlctl.runtime.transport.link_rates import FLOOR_BYTES_PER_S
 
@@ -90,6 +92,16 @@ def assume_downlink(link: LinkView, response_bytes: int) -> LinkView:
     return replace(link, response_bytes=response_bytes, response_s=response_bytes / bytes_per_s)
 
 
+def _estimate_video_s(attempt: Attempt, peer: Peer, at_s: float) -> float:
+    """The time of an attempt's video codec. The size of its packets is stored in the estimate."""
+    plan = attempt.plan
+    found = forecast(attempt.request, plan.decision.codec, peer, plan.top, at_s)
+    if found is None:  # its plain input will be sent
+        return 0.0
+    attempt.estimate.uplink_bytes = round(found.next_bytes)
+    return found.coding_s
+
+
 class Estimator:
     """Estimates attempts from a node's queue, its link measurements and its peers' reports."""
 
@@ -139,6 +151,8 @@ class Estimator:
         # What the attempt needs of each link and server.
         cut = plan.decision.cuts[self._tier]
         estimate.uplink_bytes = self.sizes.estimate_bytes(request, plan.decision, cut)
+        if request.video is not None and is_for_video(plan.decision.codec):
+            ready_s += _estimate_video_s(attempt, peer, at_s)
         sending_s = estimate.uplink_bytes / link.rate_bytes_per_s
         wan_delays_s, wan_s = self._estimate_wan_s(attempt, up)
         edge = self.estimate_server(attempt, up, EDGE) if plan.reference_s[EDGE] else NO_WORK
@@ -198,6 +212,8 @@ class Estimator:
 
         decision = attempt.plan.decision
         estimate.wan_bytes = self.sizes.estimate_bytes(attempt.request, decision, decision.cuts[1])
+        if is_for_video(decision.codec):  # the edge forwards the packets
+            estimate.wan_bytes = estimate.uplink_bytes
         if not up.links:  # the edge has not reported its link yet
             return 0.0, 0.0
 

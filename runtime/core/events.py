@@ -2,8 +2,9 @@
 
 The state machine does no input or output. Its process (runtime/node/process.py) or a simulator
 passes it events, and performs its instructions. A slow instruction ends with an event: Run with
-Computed, Inspect with Inspected, and LoadRelease with ReleaseLoaded. "up" is towards the cloud, and
-"down" towards the clients. An event's `at_s` is its time on the node's clock.
+Computed, Inspect with Inspected, Encode and Decode with Coded, and LoadRelease with ReleaseLoaded.
+"up" is towards the cloud, and "down" towards the clients. An event's `at_s` is its time on the
+node's clock.
 
 `request_id` is always a local id, unique among the requests of all clients of the node
 (runtime/messages/common.py).
@@ -25,6 +26,7 @@ from drlctl.runtime.media import images
 from drlctl.runtime.messages import Message, ReleaseRef, Speed, Status
 from drlctl.runtime.messages.common import OmittedOutputs, WantsObjects
 from drlctl.runtime.messages.health import Condition
+from drlctl.runtime.messages.video import Packets, VideoFault
 from drlctl.runtime.transport.codecs.payload import NO_PAYLOAD, Payload
 from drlctl.runtime.transport.codecs.raw import Frame
 from drlctl.runtime.transport.frames import seal
@@ -136,6 +138,19 @@ class Inspected(msgspec.Struct, frozen=True, kw_only=True, tag=True):
     """Why the input cannot be inspected. Its sender caused the error."""
     is_skipped: bool = False
     """Whether the machine has failed to inspect it, so that nothing is known about the input."""
+
+
+class Coded(msgspec.Struct, frozen=True, kw_only=True, tag=True):
+    """An Encode or a Decode is done."""
+
+    ticket: int
+    payload: Payload = NO_PAYLOAD
+    """The packet, or the decoded input."""
+    started_at_s: float
+    finished_at_s: float
+    at_s: float
+    fault: VideoFault = ""
+    error: str = ""
 
 
 class TrainingTask(msgspec.Struct, frozen=True, kw_only=True):
@@ -274,6 +289,7 @@ Event = (
     | Computed
     | ComputedBatch
     | Inspected
+    | Coded
     | TrainerDone
     | ReleaseLoaded
     | Undelivered
@@ -379,6 +395,36 @@ class Inspect(msgspec.Struct, frozen=True, kw_only=True, tag=True):
     """The emulated slowdown, a factor on the inspection's time; more than 1 on emulated tiers."""
 
 
+class CodingJob(msgspec.Struct, frozen=True, kw_only=True, tag=True):
+    """A job of a video codec. Those of one chain are performed in their order."""
+
+    ticket: int
+    """Its number, which the result repeats."""
+    request_id: int
+    chain: str
+    """The name of the encoder or decoder."""
+    payload: Payload
+    slowdown: float = 1.0
+    """The emulated slowdown, a factor on the job's time."""
+
+
+class Encode(CodingJob, frozen=True, kw_only=True):
+    """Encode an input as the next packet of a chain."""
+
+    codec: str
+    packets: Packets
+    """The header of the result, without what only the encoder knows."""
+    restarts: bool
+    """Whether it must be a key frame."""
+
+
+class Decode(CodingJob, frozen=True, kw_only=True):
+    """Decode the next packets of a chain, and return the input that they stand for."""
+
+    framing: tuple[int, images.Frame]
+    """`Manifest.framing`."""
+
+
 class RunBatch(msgspec.Struct, frozen=True, kw_only=True, tag=True):
     """Compute two or more runs of one segment as a batch. They have no early exits."""
 
@@ -391,13 +437,15 @@ class RunBatch(msgspec.Struct, frozen=True, kw_only=True, tag=True):
 
 
 def fail_job(
-    job: Run | RunBatch | Inspect, status: Status, error: str, at_s: float
-) -> Computed | ComputedBatch | Inspected:
+    job: Run | RunBatch | Inspect | CodingJob, status: Status, error: str, at_s: float
+) -> Computed | ComputedBatch | Inspected | Coded:
     """The result of a job that has failed.
 
     A request goes on without its inspection, unless its input is to blame.
     """
     times: dict[str, Any] = dict.fromkeys(("started_at_s", "finished_at_s", "at_s"), at_s)
+    if isinstance(job, CodingJob):
+        return Coded(ticket=job.ticket, fault="unusable", error=error, **times)
     if isinstance(job, Inspect):
         if status == "bad_input":
             return Inspected(request_id=job.request_id, payload=job.payload, error=error, **times)
@@ -492,6 +540,8 @@ Instruction = (
     | RunBatch
     | CancelRun
     | Inspect
+    | Encode
+    | Decode
     | LoadRelease
     | CancelLoad
     | KeepLimits

@@ -275,6 +275,7 @@ class NodeMachine:
     def give_up(self, peer: Peer, at_s: float) -> None:
         """Stop waiting for a lost peer, and fail the attempts that it has."""
         peer.connection.forget_transfers()
+        peer.num_losses += 1
         if peer is not self.peers.upstream:  # for that one, the start of an episode keeps waiting
             self.episodes.note_lost(peer.name)
             self.out += self.episodes.answer()
@@ -430,6 +431,7 @@ class NodeMachine:
             capacities=self.scheduler.capacities.report(at_s),
             time_factor=self.spec.time_factor,
             is_sick=True if self.is_sick else UNSET,
+            has_video=True if self.spec.has_video else UNSET,
         )
 
     def make_receipt(self, peer: bytes, member: str, at_s: float) -> Receipt | None:

@@ -18,11 +18,12 @@ from drlctl.runtime.artifacts.losses import (
     name_choice,
 )
 from drlctl.runtime.artifacts.manifest import Manifest
-from drlctl.runtime.errors import InvalidConfig, UnknownModel
+from drlctl.runtime.errors import InvalidConfig, InvalidDecision, UnknownModel
 from drlctl.runtime.inference.batching import DEFAULT_BATCHING, BatchingConfig
 from drlctl.runtime.inference.tenancy import ONE_TENANT, TenancyConfig
 from drlctl.runtime.messages import MAX_NAME_CHARS, TIERS, Decision, Tier
 from drlctl.runtime.messages.common import LossLevel
+from drlctl.runtime.transport.codecs import is_for_video
 from drlctl.runtime.transport.codecs.payload import Payload, pack
 
 
@@ -60,6 +61,8 @@ class NodeSpec(msgspec.Struct, frozen=True, kw_only=True):
     """
     upstream_slowdowns: tuple[float, ...] = ()
     """The emulated slowdowns of the usual machines of the upstream tiers, nearest first."""
+    has_video: bool = False
+    """Whether its workers have the video codecs."""
     instance: str = ""
     """Random digits that distinguish this process from all others; if empty, `name` is used."""
 
@@ -137,6 +140,11 @@ class HostedModel:
                 self._plans.clear()
             p, q = decision.cuts
             end = self.manifest.end(decision)
+            if is_for_video(decision.codec) and decision.cuts not in ((0, 0), (0, end)):
+                raise InvalidDecision(
+                    f"{decision.codec} sends the input to one server, so the partition points must"
+                    f" be d0-e{end} or d0-e0; got {decision.label()}"
+                )
             plan = self._plans[decision] = Plan(
                 decision=replace(decision, route=""),
                 losses=name_choice(find_techniques(self.manifest, decision)),

@@ -17,10 +17,21 @@ import math
 from collections import Counter, deque
 from collections.abc import Callable, Iterator, Sequence
 
+from msgspec.structs import replace
+
 from drlctl.runtime.artifacts.manifest import Manifest
 from drlctl.runtime.core.admission import ROUNDING_S, refuse_if_late
 from drlctl.runtime.core.estimator import Estimator
-from drlctl.runtime.core.events import Computed, Inspect, Inspected, Instruction, Received, Send
+from drlctl.runtime.core.events import (
+    Coded,
+    Computed,
+    Inspect,
+    Inspected,
+    Instruction,
+    Note,
+    Received,
+    Send,
+)
 from drlctl.runtime.core.node_spec import (
     CLOUD,
     DEVICE,
@@ -36,15 +47,21 @@ from drlctl.runtime.core.plugins import Hooks
 from drlctl.runtime.core.queue.scheduler import Scheduler
 from drlctl.runtime.core.reports.state_notes import make_fault_note
 from drlctl.runtime.core.request import Attempt, Failed, Request, Response
+from drlctl.runtime.core.video import sender
 from drlctl.runtime.inference.tenancy import Refusal, TenantUsage
 from drlctl.runtime.messages import ANSWERED, TIERS, Decision, Failure, Result, Span
-from drlctl.runtime.transport.codecs import PACKED, is_for_images
+from drlctl.runtime.messages.health import MAX_ERROR_CHARS
+from drlctl.runtime.messages.video import VideoFault
+from drlctl.runtime.transport.codecs import PACKED, is_for_images, is_for_video
 from drlctl.runtime.transport.codecs.payload import IDENTITY, NO_PAYLOAD, Payload
+from drlctl.runtime.transport.codecs.video import CAMERA
 from drlctl.runtime.transport.frames import HEADER_BYTES, BytesOf, count_frame_bytes
 
 TOO_LATE = Refusal(
     reason="wait", message="the request was queued for too long to meet its deadline"
 )
+MAX_RESENT = 2
+"""How often a frame is sent again. It may meet a gap, and then be unusable as a key frame too."""
 
 
 class Pipeline:
@@ -80,6 +97,7 @@ class Pipeline:
 
         Entries of ended requests stay until they reach the top.
         """
+        self._video = sender.VideoSender()
         self._spec = spec
         self._tier = TIERS.index(spec.tier)
         self._peers = peers
@@ -152,12 +170,19 @@ class Pipeline:
 
         Returns whether it must wait for an Inspected event.
         """
+        self.register(request)
+        return self.inspect(request)
+
+    def register(self, request: Request) -> None:
+        """The first half of `accept`, which does not need the request's input."""
         request.hosted.used_at_s = request.arrived_at_s
         self.requests[request.request_id] = request
         self.usage.get_usage(request.tenant).add(request.input_bytes)
         self._counters["requests"] += 1
         self.schedule_timeout(request)
 
+    def inspect(self, request: Request) -> bool:
+        """The second half of `accept`, which shows the request to the hooks."""
         inspection = unchanged = Inspect(
             request_id=request.request_id,
             payload=request.payload,
@@ -187,7 +212,7 @@ class Pipeline:
             self._counters["late_inspections"] += 1
             return None
         request.inspected = event
-        request.reuse_s = event.at_s - request.arrived_at_s
+        request.reuse_s = event.at_s - request.arrived_at_s - request.decoding_s
         return request
 
     def recall(self, request: Request, decision: Decision | None, at_s: float) -> Response | None:
@@ -215,7 +240,7 @@ class Pipeline:
         for attempt in request.attempts:
             if attempt.state == "upstream":
                 return f"waiting for the {TIERS[attempt.plan.top]}"
-            if attempt.state == "computing":
+            if attempt.state in ("computing", "encoding"):
                 return f"running on the {self._spec.tier}"
         return f"queued on the {self._spec.tier}"
 
@@ -261,11 +286,14 @@ class Pipeline:
         if peer is not None and attempt.plan.top > self._tier:
             peer.attempts[request.request_id] = attempt  # it takes its credit now
 
-        if needs_worker(attempt, self._tier):
+        is_video = self._tier == DEVICE and is_for_video(attempt.plan.decision.codec)
+        if not is_video and needs_worker(attempt, self._tier):
             refusal = self.scheduler.offer(attempt, at_s)  # `start_next` follows each event
         else:
             refusal = self.scheduler.count_passing(request, at_s)
-            if refusal is None:
+            if refusal is None and is_video:
+                self._send_video(attempt, peer, at_s)
+            elif refusal is None:
                 self._send(attempt, peer, request.payload, at_s)
 
         if refusal is not None:
@@ -305,18 +333,26 @@ class Pipeline:
 
     def _send(self, attempt: Attempt, peer: Peer | None, payload: Payload, at_s: float) -> None:
         """Send the rest of an attempt upstream, or end it if it cannot go or would be too late."""
+        num_bytes = count_frame_bytes(payload.frames) + HEADER_BYTES
+        round_trip_s = self._clear_for_sending(attempt, peer, num_bytes, at_s)
+        if peer is not None and round_trip_s is not None:
+            self._transmit(attempt, peer, payload, round_trip_s, at_s)
+
+    def _clear_for_sending(
+        self, attempt: Attempt, peer: Peer | None, num_bytes: int, at_s: float
+    ) -> float | None:
+        """The least round trip of an attempt's Work. If it must not go, end it and return None."""
         if peer is None or not peer.connection.takes_work:
             text = f"the {self._spec.tier} reaches no upstream node"
             self.end(attempt, Failed("peer_lost", text), at_s)
-            return
+            return None
 
         up = peer.connection
         obstacle = self._find_obstacle(attempt, up)
         if obstacle is not None:
             self.end(attempt, obstacle, at_s)
-            return
+            return None
 
-        num_bytes = count_frame_bytes(payload.frames) + HEADER_BYTES
         if self._tier == EDGE:  # its devices share the wan, so it measures their contention there
             up.count_job(num_bytes, at_s)
 
@@ -329,15 +365,91 @@ class Pipeline:
         if is_too_late and self._spec.tenancy.admission:
             refusal = refuse_if_late(0.0, attempt.estimate.remainder_s, left_s)
             self.refuse(attempt, TOO_LATE if refusal is None else refusal, at_s)
-            return
+            return None
+        return round_trip_s
 
+    def _transmit(
+        self, attempt: Attempt, peer: Peer, payload: Payload, round_trip_s: float, at_s: float
+    ) -> None:
         stage = attempt.plan.decision.cuts[self._tier]
         send = peer.send(attempt, stage, payload, round_trip_s, at_s)
         self._out.append(send)
         if self._tier != DEVICE:  # a server makes no further attempt
-            request.payload = NO_PAYLOAD
+            attempt.request.payload = NO_PAYLOAD
         if self.on_send is not None:
             self.on_send(attempt, send)
+
+    def _send_video(self, attempt: Attempt, peer: Peer | None, at_s: float) -> None:
+        """Send a frame as packets, or as its plain input if the codec cannot take it there.
+
+        Only an attempt that may go continues its chain.
+        """
+        request = attempt.request
+        decision = attempt.plan.decision
+        found = None
+        if peer is not None:
+            found = sender.forecast(request, decision.codec, peer, attempt.plan.top, at_s)
+        if peer is None or found is None:
+            attempt.plan = request.hosted.plan(replace(decision, codec=IDENTITY))
+            attempt.video = None
+            self._send(attempt, peer, request.payload, at_s)
+            return
+
+        round_trip_s = self._clear_for_sending(attempt, peer, round(found.next_bytes), at_s)
+        if round_trip_s is None:
+            return
+        if decision.codec == CAMERA:
+            self._transmit(attempt, peer, self._video.pack(attempt, peer, at_s), round_trip_s, at_s)
+        else:
+            attempt.state = "encoding"
+            self._out.append(self._video.encode(attempt, peer, self._spec.slowdown, at_s))
+
+    def on_encoded(self, event: Coded) -> None:
+        """Send a frame's packet. One that is not sent after all ends its chain."""
+        attempt = self._video.take_encoded(event)
+        at_s = event.at_s
+        peer = self._peers.find(attempt.route)
+        if event.fault:
+            self._note_video_fault(attempt, event.fault, event.error, at_s)
+        if attempt.state == "encoding" and event.fault:
+            self._send_video_again(attempt, peer, event.error, at_s)
+            return
+
+        if attempt.state == "encoding":
+            attempt.started_at_s = event.started_at_s
+            attempt.computed_at_s = event.finished_at_s
+            attempt.codec_s = event.finished_at_s - event.started_at_s
+            self._release(attempt)  # its route may have another server by now
+            self._send(attempt, peer, event.payload, at_s)
+        if attempt.state != "upstream":
+            sender.note_fault(attempt, "gap", at_s)
+
+    def _note_video_fault(
+        self, attempt: Attempt, fault: VideoFault, reason: str, at_s: float
+    ) -> None:
+        self._counters[f"video_{fault}"] += 1
+        if sender.note_fault(attempt, fault, at_s):
+            details = {"codec": attempt.plan.decision.codec, "reason": reason[:MAX_ERROR_CHARS]}
+            text = "a video codec keeps failing, so a stream takes more bytes"
+            self._out.append(Note(text=text, details=details, level="warning"))
+
+    def _send_video_again(
+        self, attempt: Attempt, peer: Peer | None, reason: str, at_s: float
+    ) -> None:
+        """Repeat an attempt whose chain has ended, with a key frame or as its plain input."""
+        if attempt.num_resent == MAX_RESENT:
+            self.end(attempt, Failed("overload", reason), at_s)
+            return
+
+        attempt.num_resent += 1
+        attempt.state = "new"
+        attempt.answered_at_s = 0.0
+        attempt.acknowledged_at_s = math.inf
+        self._release(attempt)
+        self.estimator.update(attempt, peer, at_s)
+        if peer is not None:
+            peer.attempts[attempt.request.request_id] = attempt
+        self._send_video(attempt, peer, at_s)
 
     def _find_obstacle(self, attempt: Attempt, up: Connection) -> Failed | None:
         """Why an attempt may not go to a server that takes work; None if it may."""
@@ -375,6 +487,11 @@ class Pipeline:
 
     def _on_failure(self, attempt: Attempt, peer: Peer, failure: Failure, at_s: float) -> None:
         """End a failed attempt, and tell the circuit breaker if its server is to blame."""
+        if failure.video_fault and attempt.video is not None:
+            self._note_video_fault(attempt, failure.video_fault, failure.message, at_s)
+            self._send_video_again(attempt, peer, failure.message, at_s)
+            return
+
         is_lost = failure.status == "peer_lost"
         is_server_error = failure.status == "internal" and not attempt.request.has_failed_on_device
         if is_lost or is_server_error:
@@ -382,7 +499,7 @@ class Pipeline:
 
         # A Failure has no outputs, so it cannot have the status of a response.
         status = "internal" if failure.status in ANSWERED else failure.status
-        self.end(attempt, Failed(status, failure.message), at_s)
+        self.end(attempt, Failed(status, failure.message, video_fault=failure.video_fault), at_s)
 
     def _on_result(self, attempt: Attempt, peer: Peer, result: Result, event: Received) -> None:
         """End an attempt with its response, and learn the sizes of its messages."""
@@ -395,7 +512,9 @@ class Pipeline:
         if self._tier == DEVICE and result.spans:
             decision = attempt.plan.decision
             server_span = result.spans[0]
-            if decision.codec != IDENTITY:
+            if attempt.video is not None:
+                sender.note_response(attempt, event.at_s)
+            elif decision.codec != IDENTITY:
                 sizes.record(request, decision, attempt.sent_bytes, server_span.sent_bytes)
             if peer.connection.leads_to_cloud:
                 # The spans begin with the edge's, so an edge that takes no time stands in.
@@ -445,6 +564,8 @@ def needs_worker(attempt: Attempt, tier: int) -> bool:
     if attempt.plan.has_stages[tier]:
         return True
     request = attempt.request
+    if attempt.plan.decision.codec == CAMERA:
+        return False
     return not is_encoded(request.payload, attempt.plan.decision, request.hosted.manifest)
 
 

@@ -13,8 +13,10 @@ import msgspec
 from drlctl.runtime.core.events import Inspected
 from drlctl.runtime.core.latency import Estimate
 from drlctl.runtime.core.node_spec import DEVICE, HostedModel, Plan
+from drlctl.runtime.core.streams import Place, StreamFrame
 from drlctl.runtime.messages import Span, Status, Tier
 from drlctl.runtime.messages.common import OmittedOutputs, Reused, WantsObjects
+from drlctl.runtime.messages.video import VideoFault
 from drlctl.runtime.transport.codecs.payload import NO_PAYLOAD, Payload
 
 # The tuning constants are judgements, and do not come from measurements.
@@ -44,6 +46,7 @@ class Failed(msgspec.Struct, frozen=True):
     message: str
     outputs: Payload = NO_PAYLOAD
     """Outputs that are well-formed, but not finite."""
+    video_fault: VideoFault = ""
 
 
 class Request(msgspec.Struct, eq=False, kw_only=True):
@@ -66,6 +69,10 @@ class Request(msgspec.Struct, eq=False, kw_only=True):
     wants_objects: WantsObjects = False
     """Whether it wants a detector's objects in place of the output tensors."""
     omitted: OmittedOutputs = ()
+    video: StreamFrame | None = None
+    """On a device: its place in a stream, if the video codecs can take its input."""
+    decoding_s: float = 0.0
+    """On a server: the time from its arrival until its packets were decoded."""
 
     sender: bytes
     """The client or node that gets the response; empty if the node itself has made the request."""
@@ -132,7 +139,7 @@ class Attempt(msgspec.Struct, eq=False):
 
     None stands for the home edge, or the cloud of an edge, whichever that is at the time.
     """
-    state: Literal["new", "queued", "computing", "upstream", "ended"] = "new"
+    state: Literal["new", "queued", "computing", "encoding", "upstream", "ended"] = "new"
     end: Response | Failed | None = None
     """Its result. None until it has ended, and if it was cancelled."""
     estimate: Estimate = msgspec.field(default_factory=Estimate)
@@ -158,6 +165,11 @@ class Attempt(msgspec.Struct, eq=False):
 
     It then joins no batch, and goes behind other late work.
     """
+
+    video: Place | None = None
+    """On a device: its place in the chain of a video codec."""
+    num_resent: int = 0
+    """How often it was sent again, because its server had no frame for it."""
 
     sent_at_s: float = 0.0
     sent_to: str = ""

@@ -9,11 +9,21 @@ node may have restarted since its last report.
 
 from __future__ import annotations
 
+import itertools
 from typing import cast
 
-from drlctl.runtime.artifacts.manifest import Manifest
+from drlctl.runtime.artifacts.manifest import Manifest, count_payload_bytes
 from drlctl.runtime.core.clients import NUM_NUMBERS
-from drlctl.runtime.core.events import Event, Inspected, Instruction, Received, Revoked, Send
+from drlctl.runtime.core.events import (
+    Coded,
+    Decode,
+    Event,
+    Inspected,
+    Instruction,
+    Received,
+    Revoked,
+    Send,
+)
 from drlctl.runtime.core.machine import NodeMachine
 from drlctl.runtime.core.node_spec import Plan, describe_other_version
 from drlctl.runtime.core.pipeline import is_encoded
@@ -31,8 +41,14 @@ from drlctl.runtime.messages import (
     Work,
     make_local_id,
 )
+from drlctl.runtime.messages.video import Packets
+from drlctl.runtime.transport.codecs import is_for_video
 from drlctl.runtime.transport.codecs.payload import Payload
 from drlctl.runtime.transport.frames import count_frame_bytes
+
+# This value is a judgement, and does not come from a measurement.
+MAX_DECODING_BYTES = 256 << 20
+"""The most bytes of the packets that wait for a decoder, with the inputs that they will give."""
 
 
 class ServerRequest(Request, kw_only=True):
@@ -56,6 +72,9 @@ class ServerMachine:
         self._role = node.spec.tier
         """The tier whose stages of a decision it computes."""
         self._requests = cast(dict[int, ServerRequest], node.pipeline.requests)
+        self._decoding: dict[int, ServerRequest] = {}
+        """By the tickets of their Decode jobs. They may have ended."""
+        self._tickets = itertools.count()
 
     def handle(self, event: Event) -> list[Instruction]:
         """Process one event, and return the instructions that follow from it.
@@ -100,6 +119,8 @@ class ServerMachine:
                 revoked = [each for each in self._requests.values() if each.key_name == key_name]
                 for each in revoked:
                     self._cancel(each, event.at_s)
+            case Coded():
+                self._on_decoded(event)
             case Inspected():
                 request = node.pipeline.record_inspection(event)
                 if request is not None:
@@ -144,16 +165,73 @@ class ServerMachine:
         if isinstance(request, Failed):
             self._refuse(request_id, event, work, request)
             return
-        no_room = self._make_room(request, at_s)
+
+        # Later frames need these packets, whatever becomes of the request.
+        has_packets = (
+            is_for_video(work.decision.codec) and TIERS[request.plan.top] == node.spec.tier
+        )
+        no_room = self._decode(request) if has_packets else None
+        if no_room is None:
+            no_room = self._make_room(request, at_s)
         if no_room is not None:
             self._refuse(request_id, event, work, no_room)
             return
 
         if not work.is_late:
             self._count_load(request, at_s)
-        awaits_inspection = node.pipeline.accept(request)
+        node.pipeline.register(request)
+        if not has_packets:
+            self._inspect_or_begin(request, at_s)
+
+    def _inspect_or_begin(self, request: ServerRequest, at_s: float) -> None:
+        awaits_inspection = self.node.pipeline.inspect(request)
         if not awaits_inspection:
             self._begin(request, at_s)
+
+    def _decode(self, request: ServerRequest) -> Failed | None:
+        """Have a request's packets decoded, or return why not."""
+        node = self.node
+        if not node.spec.has_video or node.spec.tier == "device":  # a neighbour offers none either
+            return Failed(
+                "overload", f"the {node.spec.tier} has no decoder", video_fault="unusable"
+            )
+
+        request.input_bytes += count_payload_bytes(request.payload.specs)
+        waiting_bytes = sum([each.input_bytes for each in self._decoding.values()])
+        if waiting_bytes + request.input_bytes > MAX_DECODING_BYTES:
+            node.counters["refused_memory"] += 1
+            return Failed("overload", f"{node.spec.tier}: too many frames wait for a decoder")
+
+        packets = request.payload.headers[0].parameters
+        assert isinstance(packets, Packets)
+        ticket = next(self._tickets)
+        self._decoding[ticket] = request
+        job = Decode(
+            ticket=ticket,
+            request_id=request.request_id,
+            chain=f"{request.sender.hex()} {request.member} {request.work.client} {packets.chain}",
+            payload=request.payload,
+            slowdown=node.spec.slowdown,
+            framing=request.hosted.manifest.framing,
+        )
+        node.out.append(job)
+        return None
+
+    def _on_decoded(self, event: Coded) -> None:
+        """Go on with a request whose input has been decoded, unless it has ended."""
+        request = self._decoding.pop(event.ticket)
+        if self._requests.get(request.request_id) is not request:
+            return
+
+        if event.fault:
+            self.node.counters[f"video_{event.fault}"] += 1
+            text = f"the {self.node.spec.tier} cannot decode the frame: {event.error}"
+            self._reply(request, Failed("overload", text, video_fault=event.fault), event.at_s)
+            return
+
+        request.payload = event.payload
+        request.decoding_s = event.at_s - request.arrived_at_s
+        self._inspect_or_begin(request, event.at_s)
 
     def _make_room(self, request: ServerRequest, at_s: float) -> Failed | None:
         """Shed other requests until the input of a new one fits in memory.
@@ -210,6 +288,8 @@ class ServerMachine:
 
         budget_s = work.budget_s if work.due_at_s is None else work.due_at_s - event.at_s
         is_forwarded = node.spec.tier == "cloud" and work.member
+        # A cache cannot tell the input from packets that only pass through.
+        passes_packets = is_for_video(payload.codec) and TIERS[plan.top] != self._role
         return ServerRequest(
             request_id=request_id,
             hosted=hosted,
@@ -219,7 +299,7 @@ class ServerMachine:
             is_file=work.stage == 0 and hosted.manifest.is_file(payload.specs),
             scale=hosted.manifest.measure_scale(work.decision.variant, work.stage, payload.specs),
             tenant=work.tenant,
-            fresh=work.fresh,
+            fresh=work.fresh or passes_packets,
             wants_objects=work.wants_objects,
             omitted=work.omitted,
             sender=event.peer,
@@ -253,6 +333,10 @@ class ServerMachine:
                 f" {payload.codec!r}"
             )
         manifest.check_tensors(decision.variant, start, payload.specs)
+        if is_for_video(decision.codec) and not _has_packets(payload, manifest):
+            raise InvalidInput(
+                f"{decision.codec} needs the packets of an image of the model's size"
+            )
 
     def _begin(self, request: Request, at_s: float) -> None:
         """Start a request's attempt, unless its input is bad or a response can be reused."""
@@ -283,7 +367,7 @@ class ServerMachine:
         computed = request.attempts[0] if request.attempts and isinstance(end, Response) else None
         node.pipeline.finish(request, computed, at_s)
         if isinstance(end, Failed):
-            node.counters[f"failed_{end.status}"] += 1
+            node.counters[f"failed_{end.status}"] += 0 if end.video_fault else 1  # it comes again
             receipt = self._make_receipt(request.sender, request.member, at_s)
             failure = _make_failure(work, end, receipt)
             node.out.append(node.down.send_control(request.sender, failure, request.request_id))
@@ -317,6 +401,11 @@ class ServerMachine:
         node.out.append(node.down.send_control(event.peer, failure, request_id))
 
 
+def _has_packets(payload: Payload, manifest: Manifest) -> bool:
+    parameters = [type(header.parameters) for header in payload.headers]
+    return parameters == [Packets] and payload.specs == manifest.inputs
+
+
 def _make_failure(work: Work, failed: Failed, receipt: Receipt | None) -> Failure:
     return Failure(
         request_id=work.request_id,
@@ -324,6 +413,7 @@ def _make_failure(work: Work, failed: Failed, receipt: Receipt | None) -> Failur
         attempt=work.attempt,
         status=failed.status,
         message=failed.message,
+        video_fault=failed.video_fault,
         receipt=receipt,
     )
 
@@ -333,7 +423,7 @@ def _list_spans(attempt: Attempt, at_s: float) -> tuple[Span, ...]:
     own = Span(
         queue_s=max(0.0, attempt.started_at_s - attempt.queued_at_s),
         compute_s=max(0.0, attempt.computed_at_s - attempt.started_at_s - attempt.codec_s),
-        codec_s=attempt.codec_s,
+        codec_s=attempt.codec_s + attempt.request.decoding_s,
         dwell_s=at_s - attempt.request.arrived_at_s,
         upstream_s=attempt.answered_at_s - attempt.sent_at_s,
         sent_bytes=attempt.sent_bytes,

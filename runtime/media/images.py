@@ -568,6 +568,12 @@ def put_channels_first(image: Image.Image) -> np.ndarray:
     return values.transpose(2, 0, 1)
 
 
+def fit_pixels(pixels: np.ndarray, channels: int, frame: Frame) -> np.ndarray:
+    """A camera's pixels, uint8 [H, W, 3], as a model's input, uint8 [1, C, H, W]."""
+    image = pixels if channels == 3 else Image.fromarray(pixels).convert("L")
+    return np.ascontiguousarray(put_channels_first(frame.fit(image)))[None]
+
+
 class ImageFiles:
     """Images as files in memory, which are decoded when they are read.
 

@@ -27,6 +27,7 @@ from drlctl.runtime.messages.common import (
     check_not_negative,
 )
 from drlctl.runtime.messages.telemetry import CapacityReport
+from drlctl.runtime.messages.video import SubmittedFrame, VideoFault
 
 MAX_LABEL_CHARS = 1000
 """The longest label that a client may send. It is ample for a class name, and bounds a Submit."""
@@ -196,6 +197,8 @@ class Submit(Tagged, kw_only=True):
 
     They count as degraded responses. None for a client that does not carry.
     """
+    video: SubmittedFrame | None = None
+    """The packets of a video's frame. Only a device with `has_video` takes them."""
 
     def __post_init__(self) -> None:
         # The fast comparison runs for every message. The slower call only names the wrong field.
@@ -395,6 +398,8 @@ class Failure(Tagged, kw_only=True, omit_defaults=True):
     attempt: int = 0
     """The attempt number of the Work that this answers."""
     receipt: Receipt | None = None
+    video_fault: VideoFault = ""
+    """Why the packets gave no frame, if that is the reason. The device then sends it again."""
 
 
 class Breakdown(msgspec.Struct, frozen=True, kw_only=True):

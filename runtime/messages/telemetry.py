@@ -25,6 +25,7 @@ from drlctl.runtime.messages.common import (
     Tier,
     Version,
 )
+from drlctl.runtime.messages.video import VideoOffer
 
 MAX_MEASURED_VARIANTS = 16
 NO_CONTENTION = NO_PRICES = (0.0, 0.0, 0.0)
@@ -205,6 +206,8 @@ class NodeTelemetry(msgspec.Struct, frozen=True, kw_only=True):
 
     A healthy node leaves it unset, which is false, so that its heartbeats stay as small.
     """
+    has_video: bool | msgspec.UnsetType = msgspec.UNSET
+    """Whether it has the video codecs, which need PyAV."""
 
     def get_capacity(self, version: str) -> CapacityReport:
         """The node's capacity for a version of a model."""
@@ -472,3 +475,5 @@ class Observation(Tagged, kw_only=True):
     """
     pressure: Fraction = 0.0
     """The highest `CapacityReport.pressure` of the route's servers, on a site that may degrade."""
+    video: tuple[VideoOffer, ...] = ()
+    """The video codecs that a decision may use, if the input is a frame of a stream."""

@@ -6,6 +6,8 @@ from typing import Annotated, Literal
 
 import msgspec
 
+from drlctl.runtime.messages.common import Count, Name, NotNegative, Tier
+
 MAX_PACKETS = 1024
 MAX_PACKET_BYTES = 16 << 20
 """The most packets that a frame may depend on, and their most bytes together.
@@ -16,6 +18,10 @@ MAX_EXTRADATA_BYTES = 4096
 """Parameter sets of H.264 and H.265 take less than 200 bytes, and with an encoder's name 2,500."""
 
 Side = Annotated[int, msgspec.Meta(ge=0, le=1 << 14)]
+Sizes = Annotated[
+    tuple[Annotated[int, msgspec.Meta(ge=1, le=MAX_PACKET_BYTES)], ...],
+    msgspec.Meta(max_length=MAX_PACKETS),
+]
 
 
 class Display(msgspec.Struct, frozen=True, array_like=True):
@@ -45,3 +51,59 @@ class Track(msgspec.Struct, frozen=True, array_like=True):
     tag: Annotated[str, msgspec.Meta(max_length=4)] = ""
     """The container's FourCC, by which FFmpeg knows the quirks of old MPEG-4 encoders."""
     display: Display = Display()
+
+
+class SubmittedFrame(msgspec.Struct, frozen=True, array_like=True):
+    """Client to device: the packets of a frame, as in `CodedFrame` (runtime/media).
+
+    The device has those of the stream's previous frame, so only the others follow, as the last
+    tensor of the Submit.
+    """
+
+    source: Count
+    track: Track
+    first: Count
+    end: Count
+    has_key: bool
+    shown: Count
+    checksum: Count
+    """The CRC-32 of the model's input."""
+    sizes: Sizes
+    """The sizes of the packets that follow. They are the last ones before `end`."""
+
+
+class Packets(msgspec.Struct, frozen=True, kw_only=True, tag=True, array_like=True):
+    """The header of a tensor that travels as the next packets of a video.
+
+    A *chain* is the packets that one decoder of a server gets, in the order of their numbers.
+    """
+
+    chain: Count = 0
+    first: Count = 0
+    """The number of the first packet. Unless it is the next of the chain, there is a gap."""
+    sizes: Sizes = ()
+    shown: Count = 0
+    """The number of the packet with the wanted frame, which an earlier message may have had."""
+    checksum: Count | None = None
+    """For the codec `camera`, the CRC-32 of the tensor that the server must arrive at."""
+    track: Track | None = None
+    """If it is given, the chain begins anew, with a key frame."""
+
+
+VideoFault = Literal["", "gap", "unusable"]
+"""Why a server has no frame for a request.
+
+A key frame closes a gap. It does not help with packets that are unusable, for example because they
+give other pixels there.
+"""
+
+
+class VideoOffer(msgspec.Struct, frozen=True, array_like=True):
+    """A video codec with which a frame can go to one server now."""
+
+    codec: Name
+    tier: Tier
+    num_bytes: NotNegative
+    """The size of the message. The frames that profit from a key frame share its bytes."""
+    coding_s: NotNegative = 0.0
+    """The time for encoding and decoding."""

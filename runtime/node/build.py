@@ -74,6 +74,8 @@ class NodeDependencies(msgspec.Struct, frozen=True, kw_only=True):
 
     If so, no slowdown applies. A device then also uses its edges without asking for their offers.
     """
+    has_video: bool = False
+    """Whether the workers have the video codecs."""
     bytes_of: BytesOf = count_sealed_bytes
     """Tells the size of a message on the wire."""
     read: ReadPrediction = read_prediction
@@ -240,6 +242,7 @@ def _build_spec(
         batching=tier.batching,
         fixed_fractions=dependencies.fixed_fractions,
         upstream_slowdowns=upstream_slowdowns,
+        has_video=dependencies.has_video,
         instance=secrets.token_hex(8),
     )
 

@@ -15,6 +15,7 @@ from drlctl.runtime.core import events
 from drlctl.runtime.core.node_spec import HostedModel, HostedModels
 from drlctl.runtime.core.permissions import trusts_edge
 from drlctl.runtime.core.policy import Fallback
+from drlctl.runtime.host.extras import is_installed
 from drlctl.runtime.host.limits import (
     count_usable_cores,
     describe_processor,
@@ -88,6 +89,7 @@ def build_dependencies(
         trusts=make_edge_trust(config),
         read_invitation=partial(read_invitation, _open_keyring(config)),
         processor=describe_processor(),
+        has_video=is_installed("video"),
         host_cores=count_usable_cores(),
         free_bytes=read_free_memory_bytes(),
     )

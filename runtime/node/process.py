@@ -839,7 +839,7 @@ class NodeLoop:
             case events.RestartLinks(client=client):
                 self._links.restart(instruction)
                 self._delays.drop(client)
-            case events.Run() | events.RunBatch() | events.Inspect():
+            case events.Run() | events.RunBatch() | events.Inspect() | events.CodingJob():
                 self._workers.submit(instruction)
             case events.CancelRun(worker=worker):
                 self._cancel_run(worker)

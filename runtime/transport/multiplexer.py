@@ -28,6 +28,7 @@ from drlctl.runtime.host.clock import identify_clock
 from drlctl.runtime.keys.identity import split_address
 from drlctl.runtime.messages import Cancel, Confirmation, Outcome, Refused, Submit
 from drlctl.runtime.transport.codecs.payload import Payload
+from drlctl.runtime.transport.frame_packets import FramePackets, HeldPackets
 from drlctl.runtime.transport.frames import from_frames, seal, to_frames
 from drlctl.runtime.transport.session import (
     LATE_S,
@@ -65,6 +66,7 @@ class _OpenRequest:
     payload: Payload
     began_at_s: float
     reply: Future[Reply]
+    packets: FramePackets | None = None
     num_sends: int = 0
     sent_at_s: float = 0.0
 
@@ -95,6 +97,7 @@ class Multiplexer:
         self._cancelled: deque[Future[Reply]] = deque()
         self._unsent: deque[_OpenRequest] = deque()
         self._sent: dict[int, _OpenRequest] = {}
+        self._held = HeldPackets()
         with contextlib.ExitStack() as stack:
             self._context = stack.enter_context(Context(keys))
             self._waker = stack.enter_context(contextlib.closing(Waker()))
@@ -106,19 +109,24 @@ class Multiplexer:
         self._thread = threading.Thread(target=self._run, name="drlctl client", daemon=True)
         self._thread.start()
 
-    def send(self, submit: Submit, payload: Payload, began_at_s: float) -> Future[Reply]:
+    def send(
+        self,
+        submit: Submit,
+        payload: Payload,
+        began_at_s: float,
+        packets: FramePackets | None = None,
+    ) -> Future[Reply]:
         """Send a request with a new id, as soon as there is a connection.
 
-        Its deadline counts from `began_at_s`, by `perf_counter`.
+        Its deadline counts from `began_at_s`, by `perf_counter`. `packets` are those of a frame.
 
         The future ends at most LATE_S + CHECK_EVERY_S after the timeout. Its errors are PeerLost,
         NotAllowed if the key lacks the role, and OtherVersion.
         """
         reply: Future[Reply] = Future()
         reply.set_running_or_notify_cancel()
-        self._inbox.put(
-            _OpenRequest(replace(submit, request_id=next(self._ids)), payload, began_at_s, reply)
-        )
+        numbered = replace(submit, request_id=next(self._ids))
+        self._inbox.put(_OpenRequest(numbered, payload, began_at_s, reply, packets))
         self._waker.wake()
         # Tested last, because the thread may just have emptied the inbox for the last time.
         if self._has_ended:
@@ -244,8 +252,14 @@ class Multiplexer:
                 clock=identify_clock(),
                 sent_at_s=now_s,
             )
-            if not self._dealer.send(seal(submit, request.payload)):
+            payload = request.payload
+            if request.packets is not None:
+                submit, payload = self._held.attach(submit, payload, request.packets, now_s)
+            if not self._dealer.send(seal(submit, payload)):
                 return
+
+            if request.packets is not None:
+                self._held.note_sent(submit.stream, request.packets.coded, now_s)
             request.num_sends += 1
             request.sent_at_s = now_s
             self._sent[request.submit.request_id] = self._unsent.popleft()
@@ -254,6 +268,7 @@ class Multiplexer:
         if self.is_connected:
             self.is_connected = False
             self.num_breaks += 1
+        self._held = HeldPackets()
 
         while self._sent:
             _, request = self._sent.popitem()

@@ -19,11 +19,13 @@ from drlctl.runtime.core.machine import NodeMachine
 from drlctl.runtime.core.node_spec import HostedModel
 from drlctl.runtime.core.policy import DevicePolicy
 from drlctl.runtime.core.request import LONGEST_S, Failed
+from drlctl.runtime.core.streams import VideoStreams
 from drlctl.runtime.errors import InvalidInput
 from drlctl.runtime.inference.predictions import list_optional_outputs
 from drlctl.runtime.messages import Submit
-from drlctl.runtime.transport.codecs import PACKED
+from drlctl.runtime.transport.codecs import PACKED, is_for_video
 from drlctl.runtime.transport.codecs.payload import IDENTITY, Payload
+from drlctl.runtime.transport.codecs.video import takes_video
 from drlctl.runtime.transport.frames import count_frame_bytes
 
 
@@ -59,6 +61,7 @@ class Intake:
     """Checks new requests against their model, and against the device's limits and budgets."""
 
     def __init__(self, node: NodeMachine, assigner: Assigner, ledger: Ledger) -> None:
+        self.streams = VideoStreams()
         self._node = node
         self._assigner = assigner
         self._ledger = ledger
@@ -78,6 +81,14 @@ class Intake:
         self, request_id: int, submit: Submit, event: Received, caller: KnownClient
     ) -> DeviceRequest:
         """The request with this local id. Raises InvalidInput."""
+        payload = event.payload
+        frame = None
+        if submit.video is not None or (submit.stream and self._node.spec.has_video):
+            is_private = self.find_max_similarity(submit, with_budget=False) < 1
+            frame, payload = self.streams.take(
+                caller.number, submit, payload, event.at_s, is_private=is_private
+            )
+
         assigned = self._assigner.assign(
             submit.model, submit.version, takes_turns=not caller.has_episode
         )
@@ -90,7 +101,6 @@ class Intake:
 
         hosted = assigned.hosted
         manifest = hosted.manifest
-        payload = event.payload
         is_file = manifest.is_file(payload.specs)
         variant = next(iter(manifest.variants))
         if not is_file:
@@ -99,6 +109,13 @@ class Intake:
         self._check_tenant(submit.tenant)
         _check_codec(payload, is_file=is_file)
         self._check_own_decision(submit, hosted)
+        if frame is not None and not _has_pixels(payload, manifest):
+            frame = None
+        if frame is None and submit.decision is not None and is_for_video(submit.decision.codec):
+            raise InvalidInput(
+                f"{submit.decision.codec} is for the frames of a video, on a device with PyAV;"
+                " choose another codec"
+            )
 
         hosted.allowance = self._node.limits.allowance
         left_s = submit.deadline_s - submit.waited_s
@@ -114,6 +131,7 @@ class Intake:
             wants_exact=submit.exact or not (is_file or manifest.fits_all_variants(payload.specs)),
             wants_objects=submit.wants_objects,
             omitted=submit.omitted,
+            video=frame,
             sender=event.peer,
             arrived_at_s=event.at_s,
             deadline_s=submit.deadline_s,
@@ -209,6 +227,12 @@ def _check_wanted_outputs(
             raise InvalidInput(
                 f"a request for tensors may omit only the outputs {optional}, got {submit.omitted}"
             )
+
+
+def _has_pixels(payload: Payload, manifest: Manifest) -> bool:
+    """Whether the input is one image of the model's size, which the video codecs can take."""
+    is_plain = payload.codec == IDENTITY and payload.specs == manifest.inputs
+    return is_plain and takes_video(manifest.inputs)
 
 
 def _check_codec(payload: Payload, *, is_file: bool) -> None:

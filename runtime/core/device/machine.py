@@ -39,6 +39,7 @@ from drlctl.runtime.core.device.routes import Routes
 from drlctl.runtime.core.device.slo import SloCounter
 from drlctl.runtime.core.events import (
     Announced,
+    Coded,
     ConnectionChanged,
     Event,
     FrontendFull,
@@ -492,6 +493,7 @@ class DeviceMachine:
         caller = self.node.clients.find(event.peer, start.client)
         caller.has_episode = True
         caller.decides = start.decides
+        self.intake.streams.forget(caller.number)
 
         dropped = [each for each in self.requests.values() if each.caller.number == caller.number]
         for request in dropped:
@@ -543,6 +545,8 @@ class DeviceMachine:
                 self._on_neighbours_named(event)
             case FrontendFull():
                 self._free_connection(event.peer, event.at_s)
+            case Coded():
+                node.pipeline.on_encoded(event)
             case Inspected():
                 if node.pipeline.record_inspection(event) is not None:
                     self._resume(self.requests[event.request_id], "inspected", event.at_s)
@@ -566,6 +570,7 @@ class DeviceMachine:
 
     def _on_tick(self, tick: Tick) -> None:
         self._count_overdue(tick.at_s)
+        self.intake.streams.free(tick.at_s)
         if tick.traffic_bytes:
             self.ledger.correct_traffic(tick.traffic_bytes)
         self._set_rest(tick.at_s)

@@ -19,6 +19,7 @@ from drlctl.runtime.core.events import Instruction
 from drlctl.runtime.core.machine import NodeMachine
 from drlctl.runtime.core.reports.trends import ARRIVAL_SMOOTHING_S, advance_trends
 from drlctl.runtime.core.topology import Topology
+from drlctl.runtime.core.video.offers import list_offers
 from drlctl.runtime.energy.radio import Radio
 from drlctl.runtime.messages import JobView, NodeView, Observation, Trends
 from drlctl.runtime.messages.common import LossLevel
@@ -137,6 +138,7 @@ class Observer:
             waited_s=request.submit.waited_s + max(0.0, at_s - request.arrived_at_s),
             max_loss=max_loss,
             pressure=self._find_pressure(request, address),
+            video=list_offers(request, node.peers.find(address), uplink, trends.gap_s, at_s),
         )
 
     def _view_device(self, request: DeviceRequest, at_s: float) -> NodeView:

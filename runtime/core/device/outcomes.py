@@ -137,7 +137,7 @@ class Outcomes:
         transmission = Transmission(
             at_s=attempt.sent_at_s, num_bytes=send.num_bytes, duration_s=send.sending_s
         )
-        attempt.sending_joules = self._radio.transmit(transmission)
+        attempt.sending_joules += self._radio.transmit(transmission)
         if self._ledger.has_prices:
             self._ledger.charge_traffic(tcp_model.estimate_traffic(send.num_bytes))
 

@@ -78,6 +78,8 @@ class Peer:
     """
     breakers: Breakers = field(default_factory=Breakers)
     """The circuit breakers, with which a device avoids a failing tier on this route for a while."""
+    num_losses: int = 0
+    """Rises whenever it is found unreachable. It may have lost messages or its state then."""
 
     is_trusted: bool = True
     """Whether a device may connect to this edge.
@@ -231,7 +233,7 @@ class Peer:
         attempt.sent_at_s = at_s
         attempt.sent_to = self.label
         attempt.is_on_neighbour = self.connection.leads_to_neighbour
-        attempt.sent_bytes = send.num_bytes
+        attempt.sent_bytes += send.num_bytes
         return send
 
     def match_reply(self, reply: Result | Failure, num_bytes: int, at_s: float) -> Attempt | None:

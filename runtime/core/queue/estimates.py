@@ -13,7 +13,7 @@ from drlctl.runtime.core.request import Request
 from drlctl.runtime.inference.predictions import omit_outputs
 from drlctl.runtime.messages import Decision, Result, Span, Speed
 from drlctl.runtime.messages.common import OmittedOutputs, WantsObjects
-from drlctl.runtime.transport.codecs import PACKED, find_codec, is_for_images
+from drlctl.runtime.transport.codecs import PACKED, find_codec, is_for_images, is_for_video
 from drlctl.runtime.transport.codecs.payload import IDENTITY, pack
 from drlctl.runtime.transport.frames import HEADER_BYTES, BytesOf, count_sealed_bytes
 
@@ -132,6 +132,8 @@ class PayloadSizes:
 
 def _is_sent_unchanged(request: Request, codec: str) -> bool:
     """Whether a request's input is sent as it has arrived, without being encoded again."""
+    if is_for_video(codec):  # the size of its packets depends on the server
+        return True
     # An image file is encoded again only by a codec for images.
     if request.is_file and (codec == IDENTITY or not is_for_images(codec)):
         return True

@@ -3,7 +3,8 @@
 It uses the examples that no calibration has seen.
 
 The choices are each variant with each exit, and with each codec for images. Codecs for tensors are
-measured on the full variant only. No other combination is ever offered.
+measured on the full variant only, and so is H.264, with each example as a key frame. No other
+combination is ever offered.
 
 A summary is the compact form of a prediction, such as a class or a list of objects
 (runtime/inference/quality.py).
@@ -34,6 +35,7 @@ from drlctl.runtime.artifacts.losses import (
 from drlctl.runtime.artifacts.manifest import Manifest
 from drlctl.runtime.artifacts.reading import CLASS, TENSORS
 from drlctl.runtime.errors import InvalidInput
+from drlctl.runtime.host.extras import is_installed
 from drlctl.runtime.host.threads import map_in_threads
 from drlctl.runtime.inference.calibration import MIN_MARGIN, compute_checks, read_logits
 from drlctl.runtime.inference.deviation import Tensors, measure_deviation
@@ -42,8 +44,9 @@ from drlctl.runtime.inference.engine import Engine
 from drlctl.runtime.inference.quality import KINDS, make_prediction_kind
 from drlctl.runtime.media.images import ImageFiles
 from drlctl.runtime.messages import Decision
-from drlctl.runtime.transport.codecs import is_for_images
+from drlctl.runtime.transport.codecs import is_for_images, is_for_video
 from drlctl.runtime.transport.codecs.payload import pack, unpack
+from drlctl.runtime.transport.codecs.video import QUANTISERS
 from drlctl.runtime.transport.frames import count_frame_bytes
 
 BACKGROUND_SHARE = 2 / 3
@@ -186,7 +189,7 @@ def collect_evidence(
             agrees = np.array([each.agrees[choice.variant] for each in graded])[tested, exits]
             sent_shares = np.ones(1)
         else:
-            share = IMAGE_SHARE if is_for_images(choice.codec) else TENSOR_SHARE
+            share = IMAGE_SHARE if _is_for_input(choice.codec) else TENSOR_SHARE
             tested = np.argsort(is_background, kind="stable")[
                 : max(MIN_FOR_CODECS, round(share * len(graded)))
             ]
@@ -265,8 +268,14 @@ def _list_choices(manifest: Manifest) -> Iterator[Decision]:
         if manifest.images is not None:
             yield from (replace(whole, codec=codec) for codec in IMAGE_CODECS)
 
+    if manifest.images is not None and is_installed("video"):
+        yield from (replace(exact, codec=codec) for codec in QUANTISERS)
     if manifest.num_stages > 1:
         yield from (replace(exact, codec=codec) for codec in TENSOR_CODECS)
+
+
+def _is_for_input(codec: str) -> bool:
+    return is_for_images(codec) or is_for_video(codec)
 
 
 def _try_codec(
@@ -278,7 +287,7 @@ def _try_codec(
     """
     manifest = engine.manifest
     example, summary = case
-    last_cut = 0 if is_for_images(codec) else manifest.num_stages - 1
+    last_cut = 0 if _is_for_input(codec) else manifest.num_stages - 1
     plain = example.get_sent_inputs(0)
     try:
         payload = pack(example.inputs(0), codec)

@@ -67,6 +67,7 @@ from drlctl.runtime.node.features.audits import Auditor
 from drlctl.runtime.node.features.canary import Policies
 from drlctl.runtime.node.features.course import trace_course
 from drlctl.runtime.node.features.releases import Releases
+from drlctl.runtime.transport.codecs import is_for_video
 
 REPORT_PERIOD_S, ROLLOUT_PERIOD_S = 2.0, 0.25
 """Time between two reports: usually, and during a rollout if requests have ended.
@@ -200,7 +201,9 @@ class Outbox:
 def summarise_outcome(request_id: int, outcome: Outcome, *, is_decided_once: bool = True) -> Ended:
     """The short form of an outcome."""
     parts = outcome.breakdown
-    busy_s = map(operator.add, parts.compute_s, parts.codec_s)
+    # Video codecs have threads of their own, so they occupy no worker.
+    is_video = outcome.decision is not None and is_for_video(outcome.decision.codec)
+    busy_s = parts.compute_s if is_video else map(operator.add, parts.compute_s, parts.codec_s)
     values = (
         outcome.latency_s,
         outcome.deadline_s,

@@ -5,8 +5,8 @@
     control        Poll, Interrupt                   a WorkerStatus for each Poll
     each slot      one Job at a time                 its Done
 
-A slot is a thread of the worker process. There is one for each of the scheduler's workers, and a
-last one for inspections.
+A slot is a thread of the worker process. There is one for each of the scheduler's workers, a few
+for the video codecs, and a last one for inspections.
 """
 
 from __future__ import annotations
@@ -21,9 +21,12 @@ from msgspec import Struct, convert, msgpack
 
 from drlctl.runtime.artifacts.manifest import Manifest
 from drlctl.runtime.core.events import (
+    Coded,
     Computed,
     ComputedBatch,
+    Decode,
     DropModel,
+    Encode,
     Inspect,
     Inspected,
     Run,
@@ -142,8 +145,8 @@ class CallReply(Struct):
 
 
 Call = LoadModel | Trial | TryProviders | DropModel | MeasurePower | StartSlots
-Job = Run | RunBatch | Inspect
-Done = Computed | ComputedBatch | Inspected
+Job = Run | RunBatch | Inspect | Encode | Decode
+Done = Computed | ComputedBatch | Inspected | Coded
 
 _ENCODER = msgpack.Encoder(
     enc_hook=lambda value: pack([value]) if isinstance(value, np.ndarray) else value.item()

@@ -36,6 +36,7 @@ from msgspec import DecodeError
 from msgspec.structs import replace
 
 from drlctl.runtime.core.events import (
+    CodingJob,
     ComputedBatch,
     DropModel,
     Event,
@@ -71,6 +72,7 @@ from drlctl.runtime.node.workers.crash_history import CrashHistory
 from drlctl.runtime.node.workers.renewal_schedule import RenewalSchedule
 from drlctl.runtime.node.workers.worker_handle import (
     CALL_S,
+    CODERS,
     INSPECTOR,
     WorkerHandle,
     list_worker_settings,
@@ -82,7 +84,7 @@ GRACE_S = 1.0
 The time for loading the models, which a kill would cost, is added to it.
 """
 SILENT_PERIODS = 3
-"""Grace periods in which an inspection must end, and a Poll must be answered."""
+"""Grace periods in which an inspection or a video codec must end, and a Poll be answered."""
 ISOLATED_PERIODS = 6
 """The grace periods for which a suspect has the node to itself, per process it may have ended."""
 FROZEN_S = 3.0
@@ -426,6 +428,9 @@ class WorkerSupervisor:
         """Run a job. It gets exactly one result."""
         if isinstance(job, Inspect):
             self._waiting.append(_Task(job, INSPECTOR, [job.request_id]))
+        elif isinstance(job, CodingJob):
+            slot = CODERS[hash(job.chain) % len(CODERS)]
+            self._waiting.append(_Task(job, slot, [job.request_id]))
         else:
             self._waiting.append(
                 _Task(job, job.rows[0].worker, [row.request_id for row in job.rows])
@@ -448,7 +453,7 @@ class WorkerSupervisor:
                 task.started_at_s = time.perf_counter()
                 task.kill_at_s = (
                     task.started_at_s + SILENT_PERIODS * self._grace_s
-                    if task.slot == INSPECTOR
+                    if task.slot == INSPECTOR or task.slot in CODERS
                     else math.inf
                 )
                 self._serving.slots[task.slot].send(task.job)

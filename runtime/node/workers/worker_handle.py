@@ -27,6 +27,8 @@ INSPECTOR = -1
 
 They have their own, because a cache hit saves the wait for the others.
 """
+CODERS = range(-5, INSPECTOR)
+"""The slots for the video codecs. The jobs of a chain share one, which keeps their order."""
 
 
 class WorkerHandle:
@@ -50,7 +52,8 @@ class WorkerHandle:
             config.machine.choose_cores(count_usable_cores()),
             MAX_BACKEND_WORKERS if config.backend.urls else 1,
         )
-        self.slots = {slot: self._connect(Done) for slot in (*range(self._num_workers), INSPECTOR)}
+        slots = (*range(self._num_workers), *CODERS, INSPECTOR)
+        self.slots = {slot: self._connect(Done) for slot in slots}
         ours.send(b".")
         self._calls.send(config)
 

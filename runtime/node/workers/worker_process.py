@@ -26,7 +26,7 @@ import numpy as np
 from msgspec.structs import replace
 
 from drlctl.runtime.artifacts.store import StoredModel
-from drlctl.runtime.core.events import DropModel, Inspect, Run
+from drlctl.runtime.core.events import Decode, DropModel, Encode, Inspect, Run
 from drlctl.runtime.energy.meter import measure_power
 from drlctl.runtime.errors import InvalidImage, MissingFile, UnknownModel, describe_error
 from drlctl.runtime.host.job_thread import lower_priority
@@ -63,6 +63,7 @@ from drlctl.runtime.node.workers.channel import (
 from drlctl.runtime.node.workers.compute_worker import ComputeWorker, classify_error
 from drlctl.runtime.node.workers.input_inspector import Inspector
 from drlctl.runtime.node.workers.speed_meter import SpeedMeter
+from drlctl.runtime.node.workers.video_coder import VideoCoder
 from drlctl.runtime.transport.codecs.payload import NO_PAYLOAD
 
 log = logging.getLogger(__name__)
@@ -134,6 +135,7 @@ class _Worker:
         self._control = Channel(control, Poll | Interrupt)
         self._slots = slots
         self._engines: dict[str, Engine] = {}
+        self._coder = VideoCoder()
         self._cancellations: list[dict[int, Cancellation]] = [{} for _ in slots]
         """By slot and number of the job.
 
@@ -286,6 +288,8 @@ class _Worker:
                 if isinstance(job, Inspect):
                     # The node has it.
                     channel.send(replace(inspector.inspect(job), payload=NO_PAYLOAD))
+                elif isinstance(job, Encode | Decode):
+                    channel.send(self._coder.perform(job))
                 else:
                     channel.send(self._computer.perform(job))
             del job
@@ -338,6 +342,7 @@ class _Worker:
                 engine.check()
                 del engine  # it may be dropped before the next check
             self._stuck = self._find_stuck()
+            self._coder.free_idle(time.perf_counter())
             took_s = time.thread_time() - began_at_s
 
     def _find_stuck(self) -> set[str]:

@@ -11,8 +11,9 @@ from drlctl.runtime.transport.codecs.interface import Codec
 from drlctl.runtime.transport.codecs.lossless import CompressedCodec, Lz4, Zstd
 from drlctl.runtime.transport.codecs.palette import Palette
 from drlctl.runtime.transport.codecs.topk import TopKCodec
+from drlctl.runtime.transport.codecs.video import CAMERA, QUANTISERS, VIDEO_CODECS, VideoCodec
 
-__all__ = ["CODECS", "PACKED", "find_codec", "is_for_images", "is_lossless"]
+__all__ = ["CODECS", "PACKED", "find_codec", "is_for_images", "is_for_video", "is_lossless"]
 
 PACKED = "identity+zstd"
 """The codec in which a client may send its tensors. They stay packed until a worker needs them."""
@@ -44,7 +45,7 @@ int8, which is more accurate.
 
 def is_lossless(name: str) -> bool:
     """Whether decoded tensors always equal the original ones."""
-    return name.partition("+")[0] == "identity"
+    return name.partition("+")[0] == "identity" or name == CAMERA
 
 
 def is_for_images(name: str) -> bool:
@@ -52,13 +53,20 @@ def is_for_images(name: str) -> bool:
     return find_image_codec(name) is not None
 
 
+def is_for_video(name: str) -> bool:
+    """Whether the codec sends the frames of a stream as the packets of a video."""
+    return name in VIDEO_CODECS
+
+
 def find_codec(name: str) -> Codec:
     """Return the codec with this name. Raises InvalidDecision for an unknown name."""
+    if is_for_video(name):
+        return VideoCodec(QUANTISERS.get(name))
     codec = CODECS.get(name) or find_image_codec(name)
     if codec is None:
         known = describe_unknown_name("codec", name, CODECS)
         raise InvalidDecision(
             f"{known}; images also have avif, jpeg and webp with a quality of 1 to 100, such as"
-            " webp30 or jpeg75/2"
+            f" webp30 or jpeg75/2, and videos have {', '.join(VIDEO_CODECS)}"
         )
     return codec

@@ -12,6 +12,7 @@ import numpy as np
 from drlctl.runtime.errors import InvalidTensor, MalformedMessage
 from drlctl.runtime.messages import DType, TensorSpec
 from drlctl.runtime.messages.common import Count, Positive
+from drlctl.runtime.messages.video import Packets
 
 if TYPE_CHECKING:
     Frame = bytes | memoryview
@@ -109,7 +110,7 @@ class Encoded(msgspec.Struct, frozen=True, kw_only=True, tag=True, array_like=Tr
     """The frame is an image in its codec's format."""
 
 
-Parameters = AsIs | Affine | Encoded | Sparse
+Parameters = AsIs | Affine | Encoded | Packets | Sparse
 
 
 class TensorHeader(msgspec.Struct, frozen=True, kw_only=True, array_like=True):

@@ -1,0 +1,44 @@
+"""The video codecs that a policy may choose for a frame, with their predicted sizes."""
+
+from __future__ import annotations
+
+from drlctl.runtime.core.node_spec import CLOUD, EDGE
+from drlctl.runtime.core.packet_sizes import share_start
+from drlctl.runtime.core.peers.table import Peer
+from drlctl.runtime.core.request import Request
+from drlctl.runtime.core.video.sender import forecast
+from drlctl.runtime.messages import LinkView, Tier
+from drlctl.runtime.messages.video import VideoOffer
+from drlctl.runtime.transport.codecs.video import VIDEO_CODECS
+
+
+def list_offers(
+    request: Request, peer: Peer | None, uplink: LinkView, gap_s: float, at_s: float
+) -> tuple[VideoOffer, ...]:
+    """The codecs that can take a frame to the servers of a route, in fewer bytes than its pixels.
+
+    `gap_s` is the usual time between two of the device's requests.
+    """
+    if request.video is None or peer is None:
+        return ()
+
+    # On the direct route, policies see the cloud in the place of the edge.
+    tiers: dict[Tier, int] = {"edge": EDGE, "cloud": CLOUD}
+    if peer.connection.leads_to_cloud:
+        tiers = {"edge": CLOUD}
+
+    left_s = request.due_at_s - at_s - 2 * uplink.delay_s
+    sendable_bytes = left_s * uplink.rate_bytes_per_s - uplink.outstanding_bytes
+    sustainable_bytes = gap_s * uplink.rate_bytes_per_s
+    offers = []
+    for seen, tier in tiers.items():
+        for codec in VIDEO_CODECS:
+            found = forecast(request, codec, peer, tier, at_s)
+            if found is None:
+                continue
+            num_bytes = share_start(
+                found.next_bytes, found.usual_bytes, sendable_bytes, sustainable_bytes
+            )
+            if num_bytes < request.input_bytes:
+                offers.append(VideoOffer(codec, seen, num_bytes, found.coding_s))
+    return tuple(offers)
