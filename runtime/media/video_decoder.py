@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 
 from drlctl.runtime.errors import InvalidDataset
 from drlctl.runtime.host.logs import log_state
+from drlctl.runtime.media.video_gaps import FrameNumbers, SkippedBytes
 from drlctl.runtime.media.video_image import VideoImage, find_display
 from drlctl.runtime.media.video_packets import CodedFrame, PacketLog
 
@@ -23,6 +24,8 @@ MISSING_S = 0.25
 
 _DECLARING_FORMATS = ("avi", "matroska,webm", "mov,mp4,m4a,3gp,3g2,mj2")
 """FFmpeg's names of the formats whose header has the duration. For others, it is estimated."""
+_SKIPPING_FORMATS = ("flv", "matroska,webm")
+"""The formats in which FFmpeg passes over a damaged part, and flags no packet."""
 
 
 class DecodedFrame(NamedTuple):
@@ -85,6 +88,10 @@ class TrackDecoder:
         self._has_loss = False
         """Whether a packet is damaged whose frame has yet to come."""
         self._is_damaged = False
+        self._skipped = SkippedBytes(self._period_s)
+        self._may_skip = container.format.name in _SKIPPING_FORMATS
+        codec = track.codec_context
+        self._numbers = FrameNumbers(codec.extradata or b"") if codec.name == "h264" else None
         self._log = PacketLog(track.codec_context)
         # PyAV invents presentation times, which are in the wrong order for B-frames in AVI.
         container.flags &= ~av.container.Flags.gen_pts.value
@@ -96,8 +103,21 @@ class TrackDecoder:
             if stamp is not None and packet.time_base is not None:
                 end_s = float((stamp + (packet.duration or 0)) * packet.time_base)
                 self._end_s = max(self._end_s, end_s)
+            if self._may_skip:
+                side_bytes = sum(side.data_size for side in packet.iter_sidedata())
+                self._skipped.add(packet.pos, packet.size + side_bytes)
             if packet.stream is self._track:
+                packet.is_corrupt |= self._follows_gap(packet)
                 yield packet
+
+    def _follows_gap(self, packet: av.Packet[Any]) -> bool:
+        stamp = packet.dts if packet.pts is None else packet.pts
+        has_gap = False
+        if stamp is not None and packet.time_base is not None:
+            has_gap = self._skipped.follows_gap(float(stamp * packet.time_base))
+        if self._numbers is not None and packet.size:
+            has_gap |= self._numbers.follows_gap(bytes(packet), is_key=packet.is_keyframe)
+        return has_gap
 
     def decode(self, packet: av.Packet[Any]) -> Iterator[DecodedFrame]:
         """The frames that a packet completes. Each stretch of damage is logged once."""

@@ -68,6 +68,7 @@ def assert_like_ffmpeg(source: str, file: str, compared: slice = slice(None)) ->
         np.uint8,
     )
     assert [frame.number for frame in frames] == list(range(len(frames)))
+    assert compared != slice(None) or not any(frame.is_damaged for frame in frames)
     assert np.abs(ours - shown.reshape(ours.shape))[compared].mean(axis=(1, 2, 3)).max() < 2
 
 
@@ -178,6 +179,34 @@ def test_a_gap_that_the_decoder_conceals_marks_the_frames_until_the_next_key_fra
     damaged = {frame.number for frame in read_frames("a.ts") if frame.is_damaged}
     # FFmpeg's parser may blame one of the packets before.
     assert set(range(10, 20)) <= damaged <= set(range(8, 20))
+
+
+@pytest.mark.parametrize(
+    "line",
+    ["a.264", "-profile:v baseline a.flv", "-pix_fmt yuv444p -x264-params cqm=jvt:slices=2 a.264"],
+)
+def test_a_lost_frame_marks_those_that_depend_on_it(line: str) -> None:
+    """So it is when UDP loses a small frame. FFmpeg reports nothing."""
+    file = Path(record(f"-c:v libx264 -bf 0 -sc_threshold 0 {line}"))
+    assert not any(frame.is_damaged for frame in read_frames(str(file)))
+
+    with av.open(file) as container:
+        start, stop = [packet.pos for packet in container.demux()][13:15]
+    file.write_bytes(file.read_bytes()[:start] + file.read_bytes()[stop:])
+    damaged = [frame.number for frame in read_frames(str(file)) if frame.is_damaged]
+    assert damaged == list(range(13, 19))
+
+
+@pytest.mark.parametrize("codec", ["libx264", "mjpeg"])
+def test_a_hole_in_a_matroska_file_is_reported(codec: str) -> None:
+    with av.open(record(f"-c:v {codec} {LARGE} a.mkv")) as container:
+        start, stop = [packet.pos for packet in container.demux()][13:15]
+    with Path("a.mkv").open("r+b") as file:
+        file.seek(start)
+        file.write(bytes(stop - start))
+    frames = list(read_frames("a.mkv"))
+    assert len(frames) < NUM_FRAMES
+    assert any(frame.is_damaged for frame in frames)
 
 
 @pytest.mark.parametrize("line", ["a.mkv", "a.avi", "-movflags faststart a.mp4"])
