@@ -9,6 +9,7 @@ from collections import deque
 from collections.abc import Callable
 from contextlib import closing
 from datetime import UTC, datetime, timedelta
+from functools import partial
 from typing import NamedTuple
 
 import msgspec
@@ -40,6 +41,7 @@ RATE_WINDOW_S = 5.0
 class _Fault(NamedTuple):
     state: PartState
     reason: str
+    at_s: float
 
 
 class Camera:
@@ -72,7 +74,9 @@ class Camera:
         self._num_answered = self._num_failed = 0
         self._answered_at_s = time.monotonic()
         self._fault: _Fault | None = None
-        """The last thing that went wrong since the last response."""
+        """The last thing that went wrong since the frame of the last response was read."""
+        self._down_at_s = 0.0
+        """When a check last found the camera newly down."""
         self._has_ended = False
         """Whether it is a recording that has no more frames."""
 
@@ -131,7 +135,7 @@ class Camera:
                 frames_per_s=config.fps,
                 is_live=config.is_live,
                 stopping=self._stopping,
-                on_lost=self._note_loss,
+                on_lost=partial(self._note_fault, "down"),
             )
             with closing(answers):
                 for answered in answers:
@@ -141,11 +145,9 @@ class Camera:
         result = answered.result
         if result.response is None:
             self._num_failed += 1
-            self._fault = _Fault("failing", f"{result.status}: {result.error}")
+            self._note_fault("failing", f"{result.status}: {result.error}")
         else:
-            self._num_answered += 1
-            self._answered_at_s = time.monotonic()
-            self._fault = None
+            self._note_response(answered.frame.read_at_s)
         self.newest = (self._num_answered + self._num_failed, answered)
 
         read_at = _to_datetime(answered.frame.read_at_s)
@@ -153,22 +155,30 @@ class Camera:
         text = make_printable(msgspec.json.encode(about | answered.to_line()).decode())
         self._publish(ResultLine(self.name, text.encode(), self._config.is_live))
 
-    def _note_loss(self, reason: str) -> None:
-        self._fault = _Fault("down", reason)
+    def _note_response(self, read_at_s: float) -> None:
+        """A decoder yields its last frames when the source is lost. They do not revive it."""
+        self._num_answered += 1
+        if read_at_s > self._down_at_s:
+            self._answered_at_s = time.monotonic()
+        if (fault := self._fault) and (fault.state == "failing" or read_at_s > fault.at_s):
+            self._fault = None
+
+    def _note_fault(self, state: PartState, reason: str) -> None:
+        self._fault = _Fault(state, reason, time.monotonic())
 
     def _note_error(self, error: Exception) -> None:
-        if isinstance(error, InvalidDataset):
-            self._note_loss(str(error))
-        elif isinstance(error, DrlctlError):
-            self._fault = _Fault("failing", str(error))
+        if isinstance(error, DrlctlError):
+            self._note_fault("down" if isinstance(error, InvalidDataset) else "failing", str(error))
         else:
             log.error("a bug in drlctl has interrupted camera %s", self.name, exc_info=error)
-            self._fault = _Fault("failing", f"a bug in drlctl: {type(error).__name__}; see the log")
+            self._note_fault("failing", f"a bug in drlctl: {type(error).__name__}; see the log")
 
     def check(self) -> CameraReport:
         """Judge the camera, and log a change. Only one thread may call it."""
         state, reason = self._judge()
         reason = hide_passwords(reason)
+        if state == "down" and self._state.state != "down":
+            self._down_at_s = time.monotonic()
         self._state.update(state, reason, _to_datetime(self._answered_at_s))
         return CameraReport(
             name=self.name,
@@ -185,12 +195,12 @@ class Camera:
         has_ended = self._has_ended
         fault = self._fault
         if has_ended:
-            return fault or ("ended", "")
+            return ("ended", "") if fault is None else (fault.state, fault.reason)
 
-        period_s = 1 / self._config.fps if self._config.fps else 0.0
+        period_s = 1 / self._config.fps if self._config.fps and self._num_answered else 0.0
         overdue_s = time.monotonic() - self._answered_at_s - period_s - PATIENCE_S
-        if fault is not None and (overdue_s > 0 or not self._num_answered):
-            return fault
+        if fault is not None and overdue_s > 0:
+            return fault.state, fault.reason
         if overdue_s > SILENCE_S and self._config.is_live:
             return "down", f"{hide_password(self._config.source)} gives no frames"
         return ("ok" if self._num_answered else "starting"), ""

@@ -1,0 +1,59 @@
+"""Tests of a camera's states, in virtual time and without its thread."""
+
+from __future__ import annotations
+
+import threading
+from types import SimpleNamespace
+
+import pytest
+
+from drlctl.frontends.cameras import camera as module
+from drlctl.frontends.cameras.camera import Camera
+from drlctl.frontends.cameras.config import CameraConfig
+
+
+@pytest.fixture
+def clock(monkeypatch: pytest.MonkeyPatch) -> SimpleNamespace:
+    clock = SimpleNamespace(now_s=100.0)
+    monkeypatch.setattr(module, "time", SimpleNamespace(monotonic=lambda: clock.now_s))
+    return clock
+
+
+def make_camera(fps: float | None = None) -> Camera:
+    return Camera("door", CameraConfig(source="rtsp://door", fps=fps), "", print, threading.Event())
+
+
+def test_a_camera_that_ends_after_each_image_is_not_down(clock: SimpleNamespace) -> None:
+    camera = make_camera()
+    for _ in range(20):
+        read_at_s = clock.now_s
+        clock.now_s += 0.5
+        camera._note_fault("down", "it has ended")
+        assert not camera.check().has_problem
+        camera._note_response(read_at_s)
+
+    clock.now_s += 4
+    assert (camera.check().state, camera.check().reason) == ("down", "it has ended")
+
+
+def test_the_last_frame_of_a_lost_camera_does_not_revive_it(clock: SimpleNamespace) -> None:
+    camera = make_camera()
+    camera._note_response(100)
+    clock.now_s = 110
+    camera._note_fault("down", "timed out")
+    assert camera.check().state == "down"
+
+    camera._note_response(109.9)
+    assert camera.check().state == "down"
+    clock.now_s = 111
+    camera._note_response(111)
+    assert camera.check().state == "ok"
+
+
+def test_a_camera_is_missed_only_after_its_own_period(clock: SimpleNamespace) -> None:
+    camera = make_camera(fps=1 / 60)
+    camera._note_response(100)
+    clock.now_s = 160
+    assert camera.check().state == "ok"
+    clock.now_s = 175
+    assert camera.check().reason == "rtsp://door gives no frames"
