@@ -7,6 +7,7 @@ A block in an HTML comment prepares what the page assumes, such as a running sit
 
 from __future__ import annotations
 
+import json
 import os
 import re
 import shutil
@@ -34,6 +35,7 @@ SAVED_FILE = re.compile(
     r"[Ss]ave (?:this|it) as `(\S+)`:\n+```\w+\n(.*?)^```", re.MULTILINE | re.DOTALL
 )
 NEXT = re.compile(r"^next[^:]*: +(drlctl .*)", re.MULTILINE)
+ADDRESS = re.compile(r"127\.0\.0\.1:\d+")
 TOKEN = re.compile(r"drlctl join (device\.\S+)")
 FRAME = re.compile(r"(\d+)\.\d s  (\w+) +\d+ ms  (\w+) +on (\S+) +(full model|int8|\S+)")
 """A line of the engineer's program: the second, the prediction, the status, place and variant.
@@ -50,13 +52,16 @@ TERMINALS = {
     "drlctl up": "server",
     "drlctl init": "server",
     "drlctl join": "device",
+    "ffmpeg": "camera",
     "python classify_video.py": "program",
+    "drlctl cameras": "program",
 }
 """The beginning of a command that runs until Ctrl-C -> the terminal that it occupies."""
 READY = {
     "server": re.compile(r'drlctl token new|"ready": ?true'),
     "device": re.compile("Outage: "),
-    "program": FRAME,
+    "camera": re.compile(""),
+    "program": re.compile(f"{FRAME.pattern}|camera bottles works"),
 }
 """Terminal -> the output after which the reader goes on."""
 SMALLER = {
@@ -70,6 +75,7 @@ SMALLER = {
     "drlctl release --bundle": "--no-canary",
     "drlctl up(?!.* --http)": "--http 127.0.0.1:8000",
     "drlctl join": "--http 127.0.0.1:8000",
+    "drlctl cameras": "--http localhost:0",
     "drlctl fit": "--rounds 1",
     "drlctl study techniques": "--seeds 1 --requests 3",
     "python examples/train_sb3": "--timesteps 640 --num-envs 8",
@@ -111,7 +117,7 @@ class Reader:
         """Save the page's files, and run none of its commands yet."""
         text = page.read_text(encoding="utf-8")
         for name, content in SAVED_FILE.findall(text):
-            (self._folder / name).write_text(content, encoding="utf-8")
+            (self._folder / name).write_text(ADDRESS.sub(self._address, content), encoding="utf-8")
         lines = "".join(BLOCK.findall(text)).splitlines()
         self._unread = [
             line.partition(" # ")[0].strip() for line in lines if line != ". .venv/bin/activate"
@@ -142,6 +148,7 @@ class Reader:
                 ["sh", "-c", self._adapt(command)],
                 cwd=self._folder,
                 env=self._environment,
+                stdin=subprocess.DEVNULL,
                 stdout=file,
                 stderr=file,
             )
@@ -167,7 +174,7 @@ class Reader:
         options = next(
             (options for start, options in SMALLER.items() if re.match(start, command)), ""
         )
-        line = re.sub(r"127\.0\.0\.1:\d+", self._address, f"exec {command} {options}")
+        line = ADDRESS.sub(self._address, f"exec {command} {options}")
         line = line.replace("curl ", "curl --fail-with-body ")
         line = line.replace("hf://microsoft/resnet-18", "resnet-18.onnx --preprocess imagenet")
         for token in TOKEN.findall("".join(self.outputs.values())):
@@ -250,6 +257,8 @@ def write_video(path: Path) -> None:
 
 @only_for_make_pages
 def test_the_engineer_gets_results_through_an_outage(reader: Reader, tmp_path: Path) -> None:
+    if shutil.which("ffmpeg") is None:
+        pytest.skip("needs ffmpeg")
     write_convolutional_classifier(tmp_path / "resnet-18.onnx")
     write_video(tmp_path / "video.mp4")
 
@@ -267,6 +276,7 @@ def test_the_engineer_gets_results_through_an_outage(reader: Reader, tmp_path: P
     verdict = reader.run_next("drlctl join TOKEN")
     assert "too slow for the SLO" in verdict
     assert "Outage: on time with int8" in verdict
+    reader.run_next("ffmpeg")
     reader.run_next("python classify_video.py")
     wait_for_frames("ok", "edge", "full model")
 
@@ -278,9 +288,15 @@ def test_the_engineer_gets_results_through_an_outage(reader: Reader, tmp_path: P
     wait_for_frames("ok", "edge", "full model")
     assert "everything works" in reader.run_next("drlctl status")
 
+    assert {prediction for _, prediction, *_ in read_frames()} == {"red", "green", "blue"}
+
+    reader.run_next("drlctl cameras")
+    reader.stop("camera")
+    until(lambda: "bottles is down" in reader.outputs["drlctl cameras cameras.toml"], 60.0)
+    assert "camera bottles has been DOWN since" in reader.run_next("drlctl status", exit_code=1)
     reader.stop("program")
-    for second, prediction, *_ in read_frames():
-        assert prediction == ("red", "green", "blue")[int(second) % 3]
+    result = json.loads((tmp_path / "results.jsonl").read_text().splitlines()[0])
+    assert (result["camera"], result["prediction"] in ("red", "green", "blue")) == ("bottles", True)
 
     reader.finish()
     assert not (tmp_path / "data/drlctl/site").exists()
