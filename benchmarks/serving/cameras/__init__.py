@@ -1,0 +1,1 @@
+"""Cameras that share a link or a server, live and simulated."""
