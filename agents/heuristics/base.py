@@ -11,10 +11,10 @@ from abc import ABC, abstractmethod
 import numpy as np
 from numpy.typing import DTypeLike, NDArray
 
-from drlctl.agents.heuristics.pruning import Pruning
 from drlctl.agents.policy import NoDecision
 from drlctl.envs.cost.model import CostModel
 from drlctl.envs.cost.predictor import Predictor
+from drlctl.envs.cost.pruning import Pruning
 from drlctl.envs.observation_batch import FloatArray, RawState
 from drlctl.runtime.messages import TIERS, Decision, Observation
 

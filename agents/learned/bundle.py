@@ -31,7 +31,7 @@ from drlctl.envs.cost.action_set import hash_decisions
 from drlctl.envs.cost.model import CostModel
 from drlctl.envs.cost.training_job import JobTraits
 from drlctl.envs.features.encoder import list_feature_names
-from drlctl.envs.features.names import NAMED_SCHEMA, NUMBERED, FeatureNames
+from drlctl.envs.features.names import NAMED_SCHEMA, NUMBERED, PRUNED_SCHEMA, FeatureNames
 from drlctl.envs.job_config import JobConfig
 from drlctl.envs.scenario import Scenario
 from drlctl.runtime.artifacts.manifest import Manifest
@@ -114,6 +114,11 @@ class BundleManifest(msgspec.Struct, frozen=True, kw_only=True):
         """The features that the networks were trained on."""
         return self.provenance.features or NUMBERED[self.feature_schema]
 
+    @property
+    def is_pruned(self) -> bool:
+        """Whether the network for requests was trained with the action mask of drlctl 0.3.0."""
+        return _read_feature_number(self.feature_schema) == PRUNED_SCHEMA
+
 
 class OutdatedBundle(msgspec.Struct, frozen=True, kw_only=True):
     """The part of a manifest that stays usable when a later drlctl cannot run its network."""
@@ -168,7 +173,7 @@ class Bundle(msgspec.Struct, frozen=True, kw_only=True):
         manifest = replace(
             self.manifest,
             cost_model=cost_model,
-            feature_schema=features.schema,
+            feature_schema=f"{PRUNED_SCHEMA}+job" if self.manifest.is_pruned else features.schema,
             provenance=replace(self.manifest.provenance, features=features),
             network=requests.shape,
             tau_network=taus.shape,
@@ -365,10 +370,14 @@ def find_outdated(files: BundleFiles) -> OutdatedBundle | None:
     except (msgspec.MsgspecError, ValueError, RecursionError):  # `open_bundle` explains the error
         return None
 
-    has_known_features = found.provenance.features or found.feature_schema in NUMBERED
-    is_older = 0 < _read_feature_number(found.feature_schema) < NAMED_SCHEMA
+    number = _read_feature_number(found.feature_schema)
+    is_computed = found.provenance.features or found.feature_schema in NUMBERED
+    # Nobody has trained such a bundle, so it stands for the pretrained policy of the day.
+    is_first_pretrained = number == PRUNED_SCHEMA and not found.provenance.timesteps
     has_older_format = FIRST_LASTING_SCHEMA <= found.schema < BUNDLE_SCHEMA
-    has_older_features = found.schema == BUNDLE_SCHEMA and is_older and not has_known_features
+    has_older_features = found.schema == BUNDLE_SCHEMA and (
+        is_first_pretrained or (0 < number < NAMED_SCHEMA and not is_computed)
+    )
     return found if has_older_format or has_older_features else None
 
 

@@ -15,6 +15,7 @@ from drlctl.agents.learned.bundle import Bundle
 from drlctl.agents.learned.network import MASKED_LOGIT
 from drlctl.agents.policy import NoDecision
 from drlctl.envs.features.encoder import Encoder, Features
+from drlctl.envs.features.pruned_encoder import PrunedEncoder
 from drlctl.envs.observation_batch import RawState
 from drlctl.runtime.messages import Decision, Observation
 
@@ -31,7 +32,7 @@ class BundlePolicy:
         cost_model = bundle.manifest.cost_model
         self._model = cost_model.model
         self.decisions = cost_model.decisions
-        self._encoder = Encoder(cost_model)
+        self._encoder = (PrunedEncoder if bundle.manifest.is_pruned else Encoder)(cost_model)
         self._network = bundle.build_network()
         self._tau_network = bundle.build_tau_network()
         self._taus = cost_model.job.taus if cost_model.job is not None else ()

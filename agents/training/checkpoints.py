@@ -48,10 +48,7 @@ def load_agent(agent: Agent, features: FeatureNames, path: Path, *, decides_tau:
     try:
         saved: Any = load_from_zip_file(path, device="cpu", custom_objects=code)
         data, parameters, variables = saved
-        unnamed = NUMBERED["8+job" if features.taus else "8"]
-        trained = msgspec.convert(
-            data.get(_FEATURES_KEY) or msgspec.to_builtins(unnamed), FeatureNames
-        )
+        trained = _read_features(data, parameters["policy"])
         if missing := trained.list_missing(features):
             raise InvalidInput(describe_newer_file(path, f"it has the feature {missing[0]}"))
 
@@ -66,6 +63,18 @@ def load_agent(agent: Agent, features: FeatureNames, path: Path, *, decides_tau:
         raise InvalidInput(
             f"cannot resume from {path}: {exc}; train again without --resume"
         ) from exc
+
+
+def _read_features(data: dict[str, Any], weights: dict[str, Tensor]) -> FeatureNames:
+    """The features of a checkpoint. One of 0.4.0 or earlier tells them only by their number."""
+    if _FEATURES_KEY in data:
+        return msgspec.convert(data[_FEATURES_KEY], FeatureNames)
+
+    means = next(tensor for name, tensor in weights.items() if name.endswith("of_state.mean"))
+    by_size = {len(names.state): names for names in NUMBERED.values()}
+    if len(means) not in by_size:
+        raise ValueError(f"no release of drlctl had its {len(means)} features of the state")
+    return by_size[len(means)]
 
 
 def _widen_parameters(parameters: dict[str, Any], agent: BaseAlgorithm, columns: Columns) -> None:

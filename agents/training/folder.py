@@ -22,7 +22,7 @@ from typing import Any
 import msgspec
 
 from drlctl.agents.training.configs import Algorithm, DQNConfig, PPOConfig
-from drlctl.envs.lossy import translate_renamed_keys
+from drlctl.envs.lossy import DEFAULT_CODECS, translate_renamed_keys
 from drlctl.envs.scenario import Scenario, decode_scenario, redact_scenario
 from drlctl.runtime.errors import InvalidInput
 from drlctl.runtime.storage.files import read_json, write_atomically, write_json
@@ -32,6 +32,8 @@ CURVE_NAME = "curve.jsonl"
 CHECKPOINT_NAME = "checkpoint.zip"
 TAUS_NAME = "taus.zip"
 BUNDLE_NAME = "bundle"
+UNUSED_KEYS = ("name", "description", "evaluation", "site", "other_models", "fixed_keys")
+"""The keys of a scenario that no training reads."""
 
 
 class RunRequest(msgspec.Struct, frozen=True, kw_only=True):
@@ -74,6 +76,31 @@ def read_curve(path: Path) -> list[CurvePoint]:
     return points
 
 
+def _decode_config(stored: object, kind: type[PPOConfig | DQNConfig], path: Path) -> object:
+    try:
+        return msgspec.convert(stored, kind)
+    except msgspec.ValidationError as exc:
+        raise InvalidInput(f"{path} has invalid hyperparameters: {exc}") from exc
+
+
+def _list_settings(arguments: dict[str, Any]) -> dict[str, Any]:
+    """Dotted key -> value, for the fields of a RunRequest that affect the training."""
+    scenario = redact_scenario(arguments["scenario"])
+    tables = msgspec.json.decode(msgspec.json.encode(scenario))
+    unused = UNUSED_KEYS if scenario.job is not None else (*UNUSED_KEYS, "fit")
+    used = {key: value for key, value in tables.items() if key not in unused}
+    others = {name: value for name, value in arguments.items() if name != "scenario"}
+    return dict(_flatten(msgspec.json.decode(msgspec.json.encode(others)) | {"scenario": used}))
+
+
+def _flatten(tables: dict[str, Any], prefix: str = "") -> Iterator[tuple[str, Any]]:
+    for key, value in tables.items():
+        if isinstance(value, dict):
+            yield from _flatten(value, f"{prefix}{key}.")
+        else:
+            yield prefix + key, value
+
+
 class TrainingFolder:
     """Reads and writes the folder's files. Raises OSError when that fails."""
 
@@ -87,22 +114,28 @@ class TrainingFolder:
         return (self.path / name).exists() and self.bundle_path.exists()
 
     def check_same(self, request: RunRequest) -> None:
-        """Raise InvalidInput if the folder's run began with other arguments."""
-        before = read_json(self.path / RUN_NAME, dict[str, Any], "the arguments of a training")
-        tables = translate_renamed_keys(before.get("scenario", {}))
+        """Raise InvalidInput if the folder's run began with settings that train differently."""
+        path = self.path / RUN_NAME
+        stored = read_json(path, dict[str, Any], "the arguments of a training")
+        tables = translate_renamed_keys(stored.get("scenario", {}))
         tables.pop("fixed_keys", None)  # they no longer matter, because the scenario is stretched
-        # Decode the scenario, so that absent keys compare as their defaults.
-        before["scenario"] = redact_scenario(decode_scenario(tables, str(self.path / RUN_NAME)))
+        # Decode the settings, so that absent keys compare as their defaults.
+        stored["scenario"] = decode_scenario(tables, str(path))
+        if stored.get("algo") == request.algo:
+            stored["config"] = _decode_config(stored.get("config"), type(request.config), path)
 
-        given = msgspec.json.decode(msgspec.json.encode(request))
-        given["scenario"] = msgspec.structs.replace(
-            redact_scenario(request.scenario), fixed_keys=()
-        )
-        changed = [name for name, value in given.items() if before.get(name) != value]
+        before = _list_settings(stored)
+        now = _list_settings(msgspec.structs.asdict(request))
+        if request.scenario.codecs == DEFAULT_CODECS:  # a later version may have other ones
+            before["scenario.codecs"] = now["scenario.codecs"]
+        changed = [key for key in now | before if before.get(key) != now.get(key)]
         if changed:
+            key = changed[0]
+            others = f" ({len(changed) - 1} more settings differ)" if changed[1:] else ""
             raise InvalidInput(
-                f"{self.path} can be resumed only with the arguments it began with, which are in"
-                f" {RUN_NAME}; different now: {', '.join(changed)}"
+                f"cannot resume {self.path}: it began with {key.removeprefix('scenario.')} ="
+                f" {before.get(key)!r}, got {now.get(key)!r}{others}; repeat the settings in"
+                f" {RUN_NAME}, or train without --resume"
             )
 
     def begin(self, request: RunRequest) -> None:

@@ -11,6 +11,8 @@ from typing import NamedTuple
 
 import msgspec
 
+PRUNED_SCHEMA = 6
+"""The number of the features of drlctl 0.3.0, which pruned_encoder.py computes."""
 NAMED_SCHEMA = 9
 """The last number of a set of features. It stands for any set that is stored by its names."""
 
@@ -75,9 +77,12 @@ _JOB_8 = (
     "job_drift", "job_outstanding", "job_due",
 )  # fmt: skip
 _TAUS_8 = ("distance", "log_tau", "log_change", "compute", "send", "uplink_share", "bias")
+_STATE_6 = _STATE_8[: _STATE_8.index("log_stakes") + 1]
 
 NUMBERED = {
+    "6": FeatureNames(state=_STATE_6, candidates=_CANDIDATES_8),
+    "6+job": FeatureNames(state=_STATE_6 + _JOB_8, candidates=_CANDIDATES_8, taus=_TAUS_8),
     "8": FeatureNames(state=_STATE_8, candidates=_CANDIDATES_8),
     "8+job": FeatureNames(state=_STATE_8 + _JOB_8, candidates=_CANDIDATES_8, taus=_TAUS_8),
 }
-"""The features of drlctl 0.4.0, whose files have only this number. They never change."""
+"""The features of drlctl 0.3.0 and 0.4.0, whose files have only this number. They never change."""

@@ -142,7 +142,7 @@ def test_the_model_has_its_version_and_gives_its_predictions_at_every_cut(folder
 @EVERY_VERSION
 def test_the_bundle_has_its_signature_and_makes_its_decisions(folder: Path) -> None:
     kept = read_json(folder / "decisions.json", KeptDecisions, "kept decisions")
-    if folder.name in ("0.2.0", "0.3.0"):
+    if folder not in LASTING:
         with pytest.raises(
             InvalidBundle, match=r"train the bundle again|train it with this drlctl"
         ):

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import shutil
+from pathlib import Path
 from typing import Any
 
 import msgspec
@@ -17,7 +19,7 @@ from drlctl.agents.own_policies import import_policies
 from drlctl.agents.training.algorithms import get_scorer
 from drlctl.agents.training.checkpoints import load_agent, save_agent
 from drlctl.agents.training.configs import DQNConfig, PPOConfig
-from drlctl.agents.training.train import make_agent, scale_rewards
+from drlctl.agents.training.train import make_agent, scale_rewards, train
 from drlctl.agents.wrappers.request_env import RequestEnv
 from drlctl.envs.features.encoder import Encoder, list_feature_names
 from drlctl.envs.features.names import FeatureNames
@@ -89,7 +91,7 @@ def make_later_agent(algo: str) -> tuple[Any, FeatureNames]:
 
 
 @pytest.mark.parametrize("algo", ["ppo", "dqn"])
-def test_a_checkpoint_has_its_scores_and_goes_on_learning(algo: str, tmp_path: Any) -> None:
+def test_a_checkpoint_has_its_scores_and_goes_on_learning(algo: str, tmp_path: Path) -> None:
     fresh, features = make_later_agent(algo)
     agent = load_agent(fresh, features, FOLDER / algo / "checkpoint.zip", decides_tau=False)
 
@@ -105,6 +107,31 @@ def test_a_checkpoint_has_its_scores_and_goes_on_learning(algo: str, tmp_path: A
     save_agent(agent, features, tmp_path / "later.zip")
     with pytest.raises(InvalidInput, match=r"upgrade drlctl .* feature new\b"):
         load_agent(fresh, list_feature_names(COST_MODEL), tmp_path / "later.zip", decides_tau=False)
+
+
+def test_a_run_resumes_with_its_own_actions_unless_a_setting_of_its_training_differs(
+    tmp_path: Path,
+) -> None:
+    folder = shutil.copytree(FOLDER / "ppo", tmp_path / "run")
+    config = msgspec.json.decode((folder / "run.json").read_bytes())["config"]
+
+    def resume(setting: str) -> Any:
+        scenario = drlctl.load_scenario("congested", settings=["workload.num_requests=20", setting])
+        sizes = {"timesteps": 512, "num_envs": 16, "num_evaluations": 2, "num_held_out": 4}
+        return train(
+            *resolve(scenario, None),
+            seed=1,
+            out_dir=folder,
+            config=msgspec.convert(config, PPOConfig),
+            resume=True,
+            **sizes,
+        )
+
+    with pytest.raises(InvalidInput, match=r"began with objective\.miss = [\d.]+, got 77\.0;"):
+        resume("objective.miss=77")
+    result = resume("evaluation.num_requests=7")
+    assert [point.timesteps for point in result.curve] == [0, 256, 512]
+    assert result.bundle.manifest.cost_model.decisions == COST_MODEL.decisions
 
 
 def test_an_agent_of_a_user_takes_its_actions() -> None:

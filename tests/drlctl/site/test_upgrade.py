@@ -347,11 +347,10 @@ def test_an_upgrade_keeps_the_site(machines: list[Machine], *, is_controller_fir
             tomllib.loads(configuration)
         )
         assert read_releases(first) == releases
-        until(lambda: len(list_problems(first)) == 1, LIMIT_S)
+        until(lambda: not list_problems(first), LIMIT_S)
         for device in devices:
             metrics = page(f"http://{device.http}/metrics")[1]
-            assert 'policy_info{digest="pretrained",model="trained"}' in metrics
-        _follow_advice(first)
+            assert re.search(r'policy_info{digest="[0-9a-f]+",model="trained"}', metrics)
 
         assert json.loads(first.run("release", "--slo", "25s", "--json"))["result"] == "everywhere"
         rollout = json.loads(first.run("rollback", "--json"))["rollout"]
@@ -359,13 +358,3 @@ def test_an_upgrade_keeps_the_site(machines: list[Machine], *, is_controller_fir
         for device in devices:
             traffic[device].finish()
             assert device.infer("trained", np.zeros(3))[1]["parameters"]["decided_by"] == "policy"
-
-
-def _follow_advice(first: Machine) -> None:
-    """Only the trained policy gets a warning, because the other model had the pretrained one
-    anyway.
-    """
-    (warning,) = list_problems(first)
-    assert warning.startswith("the policy for trained was trained by an older drlctl")
-    first.run(*re.findall(r"`drlctl (release.*?)`", warning)[0].split())
-    until(lambda: not list_problems(first), LIMIT_S)

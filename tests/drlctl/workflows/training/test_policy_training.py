@@ -56,7 +56,7 @@ def test_seeds_have_folders_and_a_table(tmp_path: Path, monkeypatch: pytest.Monk
     assert load_bundle(Path(results[1].bundle)).manifest.provenance.seed == 4
     assert [row[0] for row in tabulate_seeds(results).rows] == ["3", "4"]
     assert find_free_folder(out) == tmp_path / "train-2"
-    with pytest.raises(InvalidInput, match="different now: timesteps"):
+    with pytest.raises(InvalidInput, match="began with timesteps = "):
         train_seeds(_training(256), [3], out / "seed-3", "", ignore_progress)
 
     forget_checkpoints(out)

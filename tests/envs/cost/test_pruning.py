@@ -5,9 +5,9 @@ from __future__ import annotations
 import pytest
 from msgspec.structs import replace
 
-from drlctl.agents.heuristics.pruning import Pruning
 from drlctl.envs.cost.model import build_cost_model
 from drlctl.envs.cost.predictor import Predictor
+from drlctl.envs.cost.pruning import Pruning
 from drlctl.envs.features.encoder import Encoder
 from drlctl.envs.make import resolve
 from drlctl.envs.observation_batch import RawState
