@@ -90,7 +90,10 @@ def test_a_camera_plays_its_footage_unchanged(tmp_path):
     film(tmp_path / "clip.mp4", tmp_path / "footage.mp4")
     stopping = threading.Event()
     camera = Camera(tmp_path / "footage.mp4", stopping)
-    with av.open(camera.url) as played, av.open(camera.footage) as footage:
+    with (
+        av.open(camera.url, options={"analyzeduration": "1"}) as played,
+        av.open(camera.footage) as footage,
+    ):
         pairs = zip(range(3), played.decode(video=0), footage.decode(video=0), strict=False)
         assert [(one.to_ndarray() == other.to_ndarray()).all() for _, one, other in pairs] == [
             1

@@ -11,7 +11,7 @@ from collections.abc import Iterable, Iterator, Sequence
 from contextlib import suppress
 from fractions import Fraction
 from pathlib import Path
-from typing import TypeVar
+from typing import Any, TypeVar
 
 import av
 import numpy as np
@@ -31,7 +31,7 @@ def film(clip: Path, target: Path) -> None:
     """Encode the start of a clip at about its own speed, and at the camera's frame rate."""
     with av.open(clip) as source:
         track = source.streams.video[0]
-        stride = max(1, round(Fraction(track.average_rate or 1) / FRAMES_PER_S))
+        stride = max(1, round(float(track.average_rate or 1) / FRAMES_PER_S))
         frames = list(itertools.islice(source.decode(track), 0, stride * NUM_FRAMES, stride))
 
     there_and_back = itertools.cycle(frames + frames[-2:0:-1])
@@ -100,7 +100,7 @@ class Camera:
                     packet.stream = track
                     output.mux(packet)
 
-    def _pace(self, packets: Iterable[av.Packet]) -> Iterator[av.Packet]:
+    def _pace(self, packets: Iterable[av.Packet[Any]]) -> Iterator[av.Packet[Any]]:
         began_at_s = time.monotonic()
         for number, packet in enumerate(packets):
             if self._stopping.wait(began_at_s + number / FRAMES_PER_S - time.monotonic()):

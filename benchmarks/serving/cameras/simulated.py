@@ -10,6 +10,7 @@ import heapq
 import itertools
 import math
 from collections.abc import Callable, Sequence
+from dataclasses import dataclass
 from functools import partial
 from typing import NamedTuple, Protocol
 
@@ -90,7 +91,8 @@ MakeSender = Callable[[World, Replay, int], Sender]
 """Its last argument is the camera's index."""
 
 
-class FrameSkip(NamedTuple):
+@dataclass(frozen=True)
+class FrameSkip:
     """A rival, which sends one in `skip` frames. Its cameras take turns."""
 
     codec: str
@@ -115,7 +117,7 @@ class _Skipper:
     def add_frame(self, frame: int) -> None:
         now_s = self._world.now_s
         self._frames_at_s.append(now_s)
-        codec, skip, _ = self._rival
+        codec, skip = self._rival.codec, self._rival.skip
         if (frame + self._index) % skip == 0:
             num_bytes = self._replay.list_bytes(codec, skip)[frame % NUM_FRAMES // skip]
             self._back_at_s[frame] = now_s + self._world.offload(num_bytes).latency_s
@@ -134,7 +136,8 @@ class _Skipper:
         return answers
 
 
-class Scheduled(NamedTuple):
+@dataclass(frozen=True)
+class Scheduled:
     """drlctl's frame scheduler with one codec."""
 
     codec: str
@@ -205,4 +208,7 @@ def _run(limit: Limit, make_sender: MakeSender, replays: Sequence[Replay]) -> li
         cameras.append((sender, replay.recording.reference, frames_at_s))
 
     world.run()
-    return [score(sender.list_answers(), *about, SCORED) for sender, *about in cameras]
+    return [
+        score(sender.list_answers(), reference, frames_at_s, SCORED)
+        for sender, reference, frames_at_s in cameras
+    ]
