@@ -36,6 +36,8 @@ A distance counts up to MAX_EXCESS, so that one slow response does not stop a ca
 """
 IDLE_SHARE, IDLE_GAIN, MAX_IDLE = 0.2, 0.03, 10
 """Each further response in a row that has hardly waited adds to the gain, to fill new room soon."""
+STEP_PER_S = 0.3
+"""Such a response also adds this, because a camera that has fallen behind gets few of them."""
 NUM_TRANSFERS = 100
 """The number of recent transfers from which a link's time without a queue is taken."""
 
@@ -156,5 +158,6 @@ class FramePacer:
             self.rate_per_s = max(slower, MIN_RATE_PER_S)
         elif self._has_refused:
             faster = self.rate_per_s * math.exp((GAIN + IDLE_GAIN * self._num_idle) * (1 - wait))
+            faster += STEP_PER_S if self._num_idle else 0.0
             self.rate_per_s = min(faster, MAX_RATE_PER_S)
         self._has_refused = False

@@ -15,6 +15,7 @@ import numpy as np
 import pytest
 from msgspec.structs import replace
 
+from drlctl.frontends.video.pacer import FramePacer
 from drlctl.frontends.video.scheduler import MAX_AGE_S, FrameScheduler, FrameVerdict
 from drlctl.runtime.messages import Breakdown, Outcome
 
@@ -122,6 +123,16 @@ def test_cameras_share_a_bottleneck_fairly_and_keep_it_busy_without_missing(site
         assert [one.number for one in camera.verdicts] == list(range(len(camera.verdicts)))
         assert camera.count("own") + camera.count("carry") == len(camera.verdicts) > 380
         assert max(camera.waits_s[10:]) < SLO_S
+
+
+def test_a_camera_whose_first_request_has_waited_long_catches_up() -> None:
+    pacer = FramePacer()
+    outcome = replace(ON_TIME, latency_s=2.0, breakdown=Breakdown(queue_s=(1.9, 0.0, 0.0)))
+    for number in range(60):
+        if pacer.admit(number, number / 10):
+            pacer.follow(number, outcome)
+            outcome = ON_TIME
+    assert pacer.rate_per_s > 10
 
 
 @pytest.mark.parametrize("slo_s", [0.3, 0.4, 2.0])
