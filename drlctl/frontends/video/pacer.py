@@ -110,7 +110,7 @@ class FramePacer:
             return  # it tells nothing about queues
 
         if self.rate_per_s == math.inf:
-            self.rate_per_s = 1 / max(outcome.latency_s, 1 / MAX_RATE_PER_S)
+            self.rate_per_s = 1 / min(max(outcome.latency_s, 1 / MAX_RATE_PER_S), 1.0)
             self._tokens = 1.0
 
         if outcome.status not in ANSWERED:

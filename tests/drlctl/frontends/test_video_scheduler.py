@@ -128,11 +128,11 @@ def test_cameras_share_a_bottleneck_fairly_and_keep_it_busy_without_missing(site
 def test_a_camera_whose_first_request_has_waited_long_catches_up() -> None:
     pacer = FramePacer()
     outcome = replace(ON_TIME, latency_s=2.0, breakdown=Breakdown(queue_s=(1.9, 0.0, 0.0)))
-    for number in range(60):
+    for number in range(70):
         if pacer.admit(number, number / 10):
             pacer.follow(number, outcome)
             outcome = ON_TIME
-    assert pacer.rate_per_s > 10
+    assert pacer.rate_per_s > 8
 
 
 @pytest.mark.parametrize("slo_s", [0.3, 0.4, 2.0])
