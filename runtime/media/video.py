@@ -93,6 +93,7 @@ def read_frames(source: str) -> Generator[VideoFrame]:
 
     name = hide_password(source)
     number = 0
+    converted = None
     try:
         with ExitStack() as stack:
             container = open_source(source, stack)
@@ -102,6 +103,9 @@ def read_frames(source: str) -> Generator[VideoFrame]:
             for packet in packets:
                 for image, at_s, is_damaged, coded in decoder.decode(packet):
                     read_at_s = time.monotonic()
+                    if (kind := (image.decoded.format.name, image.display)) != converted:
+                        _ = image.pixels  # FFmpeg cannot convert all colour spaces
+                        converted = kind
                     yield VideoFrame(number, at_s, image, is_live, is_damaged, coded, read_at_s)
                     number += 1
             if number and not is_live:

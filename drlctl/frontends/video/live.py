@@ -12,7 +12,8 @@ import time
 from collections import deque
 from collections.abc import Callable, Generator
 from concurrent.futures import Future, ThreadPoolExecutor
-from contextlib import closing
+from contextlib import ExitStack, closing
+from typing import NamedTuple
 
 from msgspec.structs import replace
 
@@ -32,8 +33,16 @@ POLL_S = 0.1
 JOIN_S = 1.0
 """The time that the reader gets for closing the source. A silent one would take much longer."""
 
-SendFrame = Callable[[VideoFrame, int | None], FrameResult]
-"""Sends a frame with the option `num_carried`, and waits for its result."""
+SendFrame = Callable[[VideoFrame, int | None, ExitStack], FrameResult]
+"""Sends a frame with the option `num_carried`, and waits for its result.
+
+Closing the stack cancels the request.
+"""
+
+
+class _Request(NamedTuple):
+    result: Future[FrameResult]
+    scope: ExitStack
 
 
 class LiveSource:
@@ -55,7 +64,7 @@ class LiveSource:
         self._has_news = threading.Event()
         self._unread: deque[VideoFrame] = deque(maxlen=MAX_UNREAD)
         self._reading: Future[None] = Future()
-        self._requests: dict[int, Future[FrameResult]] = {}
+        self._requests: dict[int, _Request] = {}
         self._waiting: dict[int, VideoFrame] = {}
         """The frames without a verdict. Like the other dicts, it is by their numbers."""
         self._sent_at_s: dict[int, float] = {}
@@ -77,6 +86,8 @@ class LiveSource:
                 self._has_news.clear()
                 self._take_results()
                 self._take_frames()
+                for number in self._scheduler.take_overtaken(time.monotonic()):
+                    self._requests[number].scope.close()
                 for verdict in self._scheduler.take_verdicts(time.monotonic()):
                     frame = self._waiting.pop(verdict.number)
                     if verdict.action != "drop":
@@ -88,6 +99,8 @@ class LiveSource:
                 self._has_news.wait(min(self._scheduler.wake_at_s - time.monotonic(), POLL_S))
         finally:
             ending.set()
+            for request in self._requests.values():
+                request.scope.close()
             self._pool.shutdown(wait=False)
             reader.join(JOIN_S)
 
@@ -121,14 +134,16 @@ class LiveSource:
             frame.number, frame.read_at_s, thumbnail, is_cut=field is None, is_stale=is_stale
         ):
             num_carried = self._scheduler.get_num_carried(frame.number) if self._may_carry else None
-            request = self._pool.submit(self._send, frame, num_carried)
-            request.add_done_callback(lambda _: self._has_news.set())
-            self._requests[frame.number] = request
+            scope = ExitStack()
+            sending = self._pool.submit(self._send, frame, num_carried, scope)
+            sending.add_done_callback(lambda _: self._has_news.set())
+            self._requests[frame.number] = _Request(sending, scope)
             self._sent_at_s[frame.number] = frame.at_s
 
     def _take_results(self) -> None:
-        for number in [number for number, request in self._requests.items() if request.done()]:
-            result = self._results[number] = self._requests.pop(number).result()
+        ended = [number for number, request in self._requests.items() if request.result.done()]
+        for number in ended:
+            result = self._results[number] = self._requests.pop(number).result.result()
             self._last_error = result.error
             outcome = result.outcome
             if outcome is not None:

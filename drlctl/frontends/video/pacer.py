@@ -19,6 +19,11 @@ from drlctl.runtime.messages import ANSWERED, Outcome
 MAX_IN_FLIGHT = 16
 """Enough for 30 frames a second over a round trip of half a second."""
 MIN_RATE_PER_S, MAX_RATE_PER_S = 0.2, 200.0
+MIN_PATIENCE_S = 1.0
+"""A request holds back others for at least this long.
+
+It must not do so for ever, because one that has missed its SLO gives way to all other work.
+"""
 BURST_S = 0.1
 """Unused room is kept for this long, because frames arrive unevenly."""
 SLACK_SHARE, SERVICE_SHARE, MAX_WAIT_S = 0.5, 0.5, 0.25
@@ -45,7 +50,7 @@ NUM_TRANSFERS = 100
 class FramePacer:
     """A token bucket whose rate follows the waits of one source's requests.
 
-    Until the first outcome, one frame may be in flight.
+    Until the first outcome, a further frame is sent only when those in flight are overdue.
     """
 
     def __init__(self) -> None:
@@ -58,7 +63,7 @@ class FramePacer:
         """The end of that computation, without the time on links."""
         self._slack_s = 0.0
         """The wait that its SLO leaves room for. It may be negative."""
-        self._patience_s = math.inf
+        self._patience_s = MIN_PATIENCE_S
         """The time after which a request no longer holds back the next ones."""
         self._limit = 1
         self._tokens = 1.0
@@ -82,9 +87,11 @@ class FramePacer:
             self._tokens = min(self._tokens, 1 + BURST_S * self.rate_per_s)
             self._filled_at_s = at_s
 
-        awaited = [
-            sent_s for sent_s in self._sent_at_s.values() if at_s - sent_s < self._patience_s
-        ]
+        patience_s = self._patience_s
+        if self.rate_per_s == math.inf:  # the model may be that slow
+            patience_s *= len(self._sent_at_s)
+        awaited = [sent_s for sent_s in self._sent_at_s.values() if at_s - sent_s < patience_s]
+
         turn_in_s = self._predict_turn_s(awaited) - at_s
         if len(self._sent_at_s) >= MAX_IN_FLIGHT or turn_in_s > max(self._slack_s, BURST_S / 2):
             return False
@@ -125,7 +132,7 @@ class FramePacer:
 
         usual_s = self.service_s + self._find_tolerance_s()
         self._limit = math.ceil(self.rate_per_s * usual_s) + 1
-        self._patience_s = max(outcome.deadline_s, 2 * outcome.latency_s, 1.0)
+        self._patience_s = max(outcome.deadline_s, 2 * outcome.latency_s, MIN_PATIENCE_S)
 
     def _measure_wait_s(self, outcome: Outcome) -> float:
         """The time in the queues of nodes and links.

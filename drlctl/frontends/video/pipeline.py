@@ -5,7 +5,7 @@ from __future__ import annotations
 import itertools
 import threading
 from collections.abc import Callable, Generator
-from contextlib import closing
+from contextlib import ExitStack, closing
 
 from drlctl.client.client import Client
 from drlctl.client.submitter import RequestOptions
@@ -50,11 +50,13 @@ def answer_frames(
     """
     manifest = client.describe(options.get("model", ""))
 
-    def send(frame: VideoFrame, num_carried: int | None = None) -> FrameResult:
+    def send(
+        frame: VideoFrame, num_carried: int | None = None, scope: ExitStack | None = None
+    ) -> FrameResult:
         timed = options | {"stream": stream, "frame_at_s": frame.at_s}
         if num_carried is not None:
             timed["num_carried"] = num_carried
-        return request_result(client, frame, timed)
+        return request_result(client, frame, timed, scope)
 
     stopping = stopping or threading.Event()
     ending = threading.Event()

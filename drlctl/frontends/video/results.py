@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from contextlib import ExitStack
 from pathlib import Path
 from typing import Literal, NamedTuple
 
@@ -10,7 +11,7 @@ import msgspec
 from drlctl.client.client import Client
 from drlctl.client.request_inputs import Data
 from drlctl.client.responses import FoundObject, InferenceResponse, RequestFailed
-from drlctl.client.submitter import RequestOptions
+from drlctl.client.submitter import RequestOptions, check_options
 from drlctl.frontends.summary import report_computation, report_findings
 from drlctl.frontends.video.carrying import CARRIED
 from drlctl.runtime.artifacts.manifest import Manifest
@@ -74,13 +75,17 @@ class AnsweredFrame(NamedTuple):
         return about | self.result.to_line()
 
 
-def request_result(client: Client, data: Data, options: RequestOptions) -> FrameResult:
+def request_result(
+    client: Client, data: Data, options: RequestOptions, scope: ExitStack | None = None
+) -> FrameResult:
     """Send a frame or an image file, and wait for its result.
 
+    Another thread may close `scope`, which cancels the request. Its status is then `peer_lost`.
     Raises InvalidInput for a frame that the model cannot take, because all others would fail too.
     """
     try:
-        response = client.infer(data, **options)
+        wait = client._begin(data, check_options(options), scope or ExitStack())
+        response = wait()
         manifest = client.describe(options.get("model", ""), response.version)
     except InvalidInput as exc:
         if isinstance(data, Path):

@@ -33,6 +33,8 @@ MIN_CHANGE = 2.0
 """The difference in grey levels from which a scene has changed. Sensor noise stays below it."""
 REDUCED_AGE_S = 0.3
 """A smaller variant's boxes were about as good as the full model's after carrying for this long."""
+OVERDUE_S = 1.0
+"""A request that has missed its SLO by this much is given up, if a later one has a response."""
 WAIT_SHARE = 0.75
 """The share of the SLO for which a frame may wait. The rest is for decoding and delivering it."""
 
@@ -55,6 +57,7 @@ class _Frame:
     state: Literal["unchanged", "refused", "sent", "detected", "failed"]
     handicap_s: float = 0.0
     """The time that is added to the age of its detection, if that is of a smaller variant."""
+    is_given_up: bool = False
     num_reported: int = 0
     """The carried frames that its request reports."""
 
@@ -63,7 +66,7 @@ class FrameScheduler:
     """Decides for one live source.
 
     Call `add_frame` for each frame, and `add_outcome` when a request ends. After either, and at
-    `wake_at_s`, call `take_verdicts`.
+    `wake_at_s`, call `take_overtaken` and `take_verdicts`.
     """
 
     def __init__(self) -> None:
@@ -80,6 +83,8 @@ class FrameScheduler:
         self._waiting: deque[_Frame] = deque()
         self._sent: dict[int, _Frame] = {}
         """The frames that are in flight, or whose detections may still be needed."""
+        self._last_detected = -1
+        """The number of the latest frame with a detection."""
         self._scene = 0
         self._reference: tuple[_Frame, np.ndarray | None] | None = None
         """The last frame that was sent, and its thumbnail."""
@@ -152,7 +157,7 @@ class FrameScheduler:
         """
         self.pacer.follow(number, outcome)
         frame = self._sent[number]
-        frame.state = "failed"
+        frame.state = "refused" if frame.is_given_up else "failed"
         if outcome is not None and outcome.carry_credits is not None:
             self.may_carry = True
             self._num_credits = min(self._num_credits + outcome.carry_credits, MAX_CARRY_CREDITS)
@@ -166,7 +171,22 @@ class FrameScheduler:
             self.slo_s = outcome.deadline_s
         if outcome is not None and outcome.status in ANSWERED:
             frame.state = "detected"
+            self._last_detected = max(self._last_detected, number)
             frame.handicap_s = self._handicap_s = REDUCED_AGE_S if is_reduced else 0.0
+
+    def take_overtaken(self, now_s: float) -> list[int]:
+        """The frames whose requests should be cancelled. Their ends still go to `add_outcome`."""
+        overtaken = [
+            frame
+            for frame in self._sent.values()
+            if frame.state == "sent"
+            and not frame.is_given_up
+            and frame.number < self._last_detected
+            and now_s - frame.at_s > self.slo_s + OVERDUE_S
+        ]
+        for frame in overtaken:
+            frame.is_given_up = True
+        return [frame.number for frame in overtaken]
 
     def take_verdicts(self, now_s: float) -> list[FrameVerdict]:
         """The verdicts that are ready, in the order of the frames. Each frame gets one."""

@@ -120,6 +120,16 @@ def test_an_hdr_video_gets_a_warning(
     assert ("is HDR" in caplog.text) == is_hdr
 
 
+def test_a_colour_space_that_cannot_be_converted_is_an_error_of_the_source(tmp_path: Path) -> None:
+    with av.open(str(tmp_path / "odd.mkv"), "w") as container:
+        track = container.add_stream("ffv1", rate=10, width=16, height=16)
+        frame = av.VideoFrame(16, 16, "yuv420p")
+        track.codec_context.colorspace = frame.colorspace = 8  # YCgCo
+        container.mux([*track.encode(frame), *track.encode()])
+    with pytest.raises(InvalidDataset, match="cannot read"):
+        next(read_frames(str(tmp_path / "odd.mkv")))
+
+
 def test_a_model_without_classes_or_boxes_has_its_outputs_in_the_line() -> None:
     manifest = replace(tiny_manifest(), classes=(), prediction_type="tensors")
     about = {"prediction": None, "confidence": None, "classes": (), "objects": (), "notes": ()}

@@ -227,6 +227,21 @@ def test_nothing_is_carried_across_a_cut() -> None:
     assert scheduler.take_verdicts(0.45) == [(1, "expire", None), (2, "expire", None)]
 
 
+@pytest.mark.parametrize(("credits", "action"), [(300, "carry"), (None, "drop")])
+def test_a_first_request_that_starves_is_overtaken_and_given_up(
+    credits: int | None, action: str
+) -> None:
+    scheduler = FrameScheduler()
+    assert [number for number in range(15) if scheduler.add_frame(number, number / 10)] == [0, 10]
+    assert scheduler.take_overtaken(9.0) == []
+
+    scheduler.add_outcome(10, replace(ON_TIME, carry_credits=credits))
+    assert (scheduler.take_overtaken(1.5), scheduler.take_overtaken(1.5)) == ([0], [])
+    scheduler.add_outcome(0, None)
+    actions = [verdict.action for verdict in scheduler.take_verdicts(2.0)]
+    assert actions == [action] * 10 + ["own"] + [action] * 4
+
+
 def test_carrying_ends_when_a_release_turns_degradation_off() -> None:
     scheduler = begin()
     assert scheduler.add_frame(1, 0.1)

@@ -6,7 +6,7 @@ import itertools
 import threading
 import time
 from collections.abc import Generator
-from contextlib import closing
+from contextlib import ExitStack, closing
 
 import numpy as np
 import pytest
@@ -149,6 +149,20 @@ def test_bytes_are_shown_once_and_a_silent_source_can_be_stopped() -> None:
 
     assert [line["uplink_bytes"] for line in lines] == [7 * line["exact"] for line in lines]
     assert closed.wait(LIMIT_S)
+
+
+def test_a_request_is_cancelled_when_its_source_ends() -> None:
+    ending, closed, stopping, cancelled = (threading.Event() for _ in range(4))
+
+    def hang(_frame: VideoFrame, _num_carried: int | None, scope: ExitStack) -> FrameResult:
+        scope.callback(cancelled.set)
+        stopping.set()
+        cancelled.wait(LIMIT_S)
+        return make_result()
+
+    source = LiveSource(hang, may_carry=False)
+    assert list(source.answer(film(1, ending, closed), ending, stopping)) == []
+    assert cancelled.is_set()
 
 
 def test_boxes_are_carried_both_ways_in_pixels_until_they_leave() -> None:

@@ -63,6 +63,13 @@ def test_a_box_grows_with_an_object_that_comes_closer() -> None:
     assert follow_box([160, 80, 288, 208], images) == pytest.approx([144, 64, 304, 224], abs=6)
 
 
+@pytest.mark.parametrize("size", [(1, 1), (17, 4000), (16000, 1), (33, 31)])
+def test_frames_may_have_any_size(size: tuple[int, int]) -> None:
+    image = to_image(draw_texture(*size), "rgb24")
+    box = [0, 0, *size]
+    assert follow_box(box, [image, image]) == pytest.approx(box, abs=max(size) / 100)
+
+
 def test_a_cut_and_another_size_begin_a_scene_but_noise_on_a_blank_wall_does_not() -> None:
     noise = np.random.default_rng(0).integers(100, 140, (2, 320, 480, 3), np.uint8)
     scenes = [draw_scene(0, 0), *map(Image.fromarray, noise), draw_scene(0, 0).resize((3, 2))]
