@@ -102,11 +102,13 @@ class RawState:
         pressure: [N] the values of `Observation.pressure`. None if all are 0.
         video: [2, VIDEO_ROW, N] the bytes and then the seconds of `Observation.video`, and 0 for a
             codec that is not offered. None if none is.
+        frame_gap_s: [N] the values of `Observation.frame_gap_s`. None if `video` is.
     """
 
     __slots__ = (
         "contention",
         "file_bytes",
+        "frame_gap_s",
         "input_scale",
         "job",
         "machines",
@@ -171,6 +173,7 @@ class RawState:
         max_loss: FloatArray | None = None,
         pressure: FloatArray | None = None,
         video: FloatArray | None = None,
+        frame_gap_s: FloatArray | None = None,
     ) -> None:
         """Use a matrix [fields, N] with the rows RAW_FIELDS, without a copy."""
         self.matrix = matrix
@@ -184,6 +187,7 @@ class RawState:
         self.max_loss = max_loss
         self.pressure = pressure
         self.video = video
+        self.frame_gap_s = frame_gap_s
         self.input_scale = None if input_scale is None else _clip_scale(input_scale)
 
     @classmethod
@@ -216,6 +220,7 @@ class RawState:
             raw.pressure = np.array([observation.pressure])
         if observation.video:
             raw.video = _tabulate_offers([observation])
+            raw.frame_gap_s = np.array([observation.frame_gap_s])
         return raw
 
     def _set_input_size(self, observation: Observation) -> None:
@@ -260,6 +265,7 @@ class RawState:
         max_loss = np.array([observation.max_loss for observation in observations], float)
         prices = np.array([observation.prices for observation in observations]).T
         pressure = np.array([observation.pressure for observation in observations])
+        frame_gap_s = np.array([observation.frame_gap_s for observation in observations])
         return cls(
             matrix,
             job=np.concatenate(jobs, axis=1) if jobs else None,
@@ -273,6 +279,7 @@ class RawState:
             max_loss=max_loss if (max_loss < LossLevel.DEGRADED).any() else None,
             pressure=pressure if pressure.any() else None,
             video=_tabulate_offers(observations),
+            frame_gap_s=frame_gap_s if frame_gap_s.any() else None,
         )
 
     def part(self, columns: slice | np.ndarray) -> RawState:

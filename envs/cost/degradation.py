@@ -8,6 +8,9 @@ leaves time for the next requests. About `arrival rate * wait` requests arrive w
 (Little's law). Each of them would occupy the decision's bottleneck as long as it does. So under
 lasting overload the wait settles where the best variant that keeps up is just sufficient.
 
+The frames of a video keep coming, and each change of their codec costs a key frame. So for them, a
+decision also has to fit into their share of the link, even while the link is idle.
+
 All decisions that are at least as accurate as the best sufficient one stay allowed, and the policy
 chooses among them. A server that sheds requests reports pressure, which calls for more reserve on
 all its devices.
@@ -28,6 +31,7 @@ from drlctl.envs.cost.model import CostModel
 from drlctl.envs.cost.throughput import Occupancy
 from drlctl.envs.observation_batch import FloatArray
 from drlctl.runtime.core.latency import SAFETY_SHARE
+from drlctl.runtime.core.packet_sizes import USABLE_SHARE
 from drlctl.runtime.messages.common import LossLevel
 
 MAX_RISK = 0.05
@@ -76,6 +80,8 @@ class DegradationMask:
         safety_s = SAFETY_SHARE * (state["waited_s"] + state.deadline_s)
         reserve_s = self._compute_reserve_s(state, latency_s, wait_s, link_s) + safety_s
         suffices = allowed & (risk <= MAX_RISK) & (latency_s + reserve_s <= state.deadline_s)
+        if state.frame_gap_s is not None:
+            suffices &= _fits_link(state.frame_gap_s, link_s)
 
         least_error = np.where(suffices, self._errors, np.inf).min(axis=0)
         is_as_accurate: npt.NDArray[np.bool_] = self._errors <= least_error
@@ -96,6 +102,9 @@ class DegradationMask:
         `drop_needlessly_degraded`.
         """
         is_on_time = allowed & (latency_s <= state.deadline_s)
+        if state.frame_gap_s is not None:
+            fits = is_on_time & _fits_link(state.frame_gap_s, link_s)
+            is_on_time = np.where(fits.any(axis=0), fits, is_on_time)
         reserve_s = self._compute_reserve_s(state, latency_s, wait_s, link_s)
         needed_s = np.where(is_on_time, latency_s + reserve_s, np.inf)
         limit_s = np.maximum(state.deadline_s, needed_s.min(axis=0))
@@ -115,3 +124,8 @@ class DegradationMask:
         if state.pressure is None:
             return following_s
         return following_s + PRESSURE_FACTOR * state.pressure * latency_s
+
+
+def _fits_link(frame_gap_s: FloatArray, link_s: FloatArray) -> npt.NDArray[np.bool_]:
+    """Find the decisions that the link could carry for every frame; all for other requests."""
+    return (link_s <= USABLE_SHARE * frame_gap_s) | (frame_gap_s == 0)

@@ -125,6 +125,8 @@ class Inputs:
         """Whether the last `fill` had machines or input sizes other than the cost model's."""
         self.pressure: FloatArray | None = None
         """`RawState.pressure` of the last `fill`."""
+        self.frame_gap_s: FloatArray | None = None
+        """The same for `RawState.frame_gap_s`."""
 
         # The arrays below are views of `rows`. They are made once, because `fill` runs for every
         # decision.
@@ -184,6 +186,7 @@ class Inputs:
         self._apply_factors(raw, cost_model)
 
         self.pressure = raw.pressure
+        self.frame_gap_s = raw.frame_gap_s
         self.deadline_s = self._values[INPUT["deadline_s"]]
         self.waited_s = self._values[INPUT["waited_s"]]
         self.device_time = self._values[INPUT["device_time"]]

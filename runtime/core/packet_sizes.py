@@ -16,7 +16,7 @@ SMOOTHING = 0.2
 SHARING_FRAMES = 10
 """The number of frames among which a policy sees the bytes of a key frame divided."""
 USABLE_SHARE = 0.8
-"""The share of the time left, and of the link's rate, that a start may plan with."""
+"""The share of the time left, and of the link's rate, that a stream may plan with."""
 KEY_BYTES_PER_PIXEL = 0.045
 KEY_FACTOR = 5.0
 """The first guesses: a key frame's size at QP 30, and its ratio to another frame's.
@@ -49,7 +49,7 @@ def share_start(
 
     A policy weighs one request, and would never pay for a key frame from which only later ones
     profit. So it sees a share of it, if the message can be on time and the link can keep up with
-    the chain.
+    the chain. If the link cannot, a small message does not hide that.
 
     Args:
         next_bytes: The size of the message.
@@ -57,8 +57,8 @@ def share_start(
         sendable_bytes: What the link can still send in the request's time.
         sustainable_bytes: What it can send for each request, at their present rate.
     """
-    is_on_time = next_bytes <= USABLE_SHARE * sendable_bytes
-    keeps_up = usual_bytes <= USABLE_SHARE * sustainable_bytes
-    if next_bytes > usual_bytes and is_on_time and keeps_up:
+    if usual_bytes > USABLE_SHARE * sustainable_bytes:
+        return max(next_bytes, usual_bytes)
+    if usual_bytes < next_bytes <= USABLE_SHARE * sendable_bytes:
         return usual_bytes + (next_bytes - usual_bytes) / SHARING_FRAMES
     return next_bytes

@@ -259,6 +259,7 @@ class Pipeline:
             if attempt.state != "ended":
                 self.cancel(attempt, at_s)
 
+        request.video = None  # an audit repeats it later, outside of its stream
         for hook in self.hooks.ending:
             try:
                 hook.on_end(request, computed, at_s)

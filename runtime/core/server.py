@@ -367,7 +367,8 @@ class ServerMachine:
         computed = request.attempts[0] if request.attempts and isinstance(end, Response) else None
         node.pipeline.finish(request, computed, at_s)
         if isinstance(end, Failed):
-            node.counters[f"failed_{end.status}"] += 0 if end.video_fault else 1  # it comes again
+            if not end.video_fault:  # the device sends such a frame again
+                node.counters[f"failed_{end.status}"] += 1
             receipt = self._make_receipt(request.sender, request.member, at_s)
             failure = _make_failure(work, end, receipt)
             node.out.append(node.down.send_control(request.sender, failure, request.request_id))

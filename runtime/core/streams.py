@@ -38,8 +38,6 @@ class ChainName(NamedTuple):
 
     destination: Destination
     codec: str
-    client: int
-    """Servers keep clients apart, and an audit has another client than its original."""
     model: str = ""
     """`HostedModel.key`, for a codec that encodes the model's input."""
     is_behind: bool = False
@@ -68,6 +66,7 @@ class Chain:
 class Place(NamedTuple):
     """An attempt's place in a chain."""
 
+    stream: Stream
     name: ChainName
     chain: Chain
     num_starts: int
@@ -90,6 +89,11 @@ class Stream:
 
     used_at_s: float = 0.0
     num_frames: int = 0
+    filmed_at_s: float | None = None
+    """The `Submit.frame_at_s` of its latest frame."""
+    filmed_gap_s: float = 0.0
+    gap_s: float = 0.0
+    """The usual time between two frames, by `Submit.frame_at_s` and by their arrivals."""
     latest: CodedFrame | None = None
     num_bytes: int = 0
     """The size of the packets in `latest`."""
@@ -97,6 +101,8 @@ class Stream:
     """A source, and the end of its packets that belong to frames with a privacy limit."""
     chains: dict[ChainName, Chain] = field(default_factory=dict)
     pauses: dict[tuple[Destination, bool], Pause] = field(default_factory=dict)
+    destination: Destination | None = None
+    """The server that has got its latest packets."""
     camera_bytes: float = 0.0
     """The usual size of the source's packets from one request to the next."""
     key_bytes: float = 0.0
@@ -105,6 +111,21 @@ class Stream:
     encoded_at_s: float = -math.inf
     coding_s: dict[bool, tuple[float, float]] = field(default_factory=dict)
     """The usual time for encoding and decoding, and when it was last measured."""
+
+    @property
+    def speed(self) -> float:
+        """How many times as fast as they were filmed its frames come; at least 1."""
+        return max(1.0, self.filmed_gap_s / self.gap_s) if self.gap_s else 1.0
+
+    def count_frame(self, filmed_at_s: float | None, at_s: float) -> None:
+        """Count a frame that arrives now."""
+        if filmed_at_s is not None and self.filmed_at_s is not None:
+            filmed_gap_s = min(max(filmed_at_s - self.filmed_at_s, -sizes.IDLE_S), sizes.IDLE_S)
+            self.filmed_gap_s = sizes.smooth(self.filmed_gap_s, filmed_gap_s)
+            self.gap_s = sizes.smooth(self.gap_s, at_s - self.used_at_s)
+        self.filmed_at_s = filmed_at_s
+        self.used_at_s = at_s
+        self.num_frames += 1
 
 
 class StreamFrame(NamedTuple):
@@ -134,8 +155,7 @@ class VideoStreams:
         """
         name = client, submit.stream
         stream = self._streams[name] = self._streams.pop(name, Stream())
-        stream.used_at_s = at_s
-        stream.num_frames += 1
+        stream.count_frame(submit.frame_at_s, at_s)
         sent = submit.video
         if sent is None:
             self.free(at_s)

@@ -477,3 +477,8 @@ class Observation(Tagged, kw_only=True):
     """The highest `CapacityReport.pressure` of the route's servers, on a site that may degrade."""
     video: tuple[VideoOffer, ...] = ()
     """The video codecs that a decision may use, if the input is a frame of a stream."""
+    frame_gap_s: NotNegative = 0.0
+    """With such codecs, the usual time between the device's requests; else 0.
+
+    For a recording, it is that at the speed at which the recording was filmed.
+    """

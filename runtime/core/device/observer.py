@@ -109,6 +109,8 @@ class Observer:
         if request.request_id in node.pipeline.requests:
             num_others -= 1
 
+        frame_gap_s = trends.gap_s * request.video.stream.speed if request.video else 0.0
+        offers = list_offers(request, node.peers.find(address), uplink, frame_gap_s, at_s)
         manifest = request.hosted.manifest
         has_tensor = (manifest.images or request.payload.codec == PACKED) and not request.is_file
         return address, Observation(
@@ -138,7 +140,8 @@ class Observer:
             waited_s=request.submit.waited_s + max(0.0, at_s - request.arrived_at_s),
             max_loss=max_loss,
             pressure=self._find_pressure(request, address),
-            video=list_offers(request, node.peers.find(address), uplink, trends.gap_s, at_s),
+            video=offers,
+            frame_gap_s=frame_gap_s if offers else 0.0,
         )
 
     def _view_device(self, request: DeviceRequest, at_s: float) -> NodeView:

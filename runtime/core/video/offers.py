@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import itertools
+
 from drlctl.runtime.core.node_spec import CLOUD, EDGE
 from drlctl.runtime.core.packet_sizes import share_start
 from drlctl.runtime.core.peers.table import Peer
@@ -13,11 +15,11 @@ from drlctl.runtime.transport.codecs.video import VIDEO_CODECS
 
 
 def list_offers(
-    request: Request, peer: Peer | None, uplink: LinkView, gap_s: float, at_s: float
+    request: Request, peer: Peer | None, uplink: LinkView, frame_gap_s: float, at_s: float
 ) -> tuple[VideoOffer, ...]:
     """The codecs that can take a frame to the servers of a route, in fewer bytes than its pixels.
 
-    `gap_s` is the usual time between two of the device's requests.
+    `frame_gap_s` is that of the observation.
     """
     if request.video is None or peer is None:
         return ()
@@ -29,16 +31,22 @@ def list_offers(
 
     left_s = request.due_at_s - at_s - 2 * uplink.delay_s
     sendable_bytes = left_s * uplink.rate_bytes_per_s - uplink.outstanding_bytes
-    sustainable_bytes = gap_s * uplink.rate_bytes_per_s
+    sustainable_bytes = frame_gap_s * uplink.rate_bytes_per_s
+    in_use = request.video.stream.destination
     offers = []
-    for seen, tier in tiers.items():
-        for codec in VIDEO_CODECS:
-            found = forecast(request, codec, peer, tier, at_s)
-            if found is None:
-                continue
-            num_bytes = share_start(
-                found.next_bytes, found.usual_bytes, sendable_bytes, sustainable_bytes
-            )
-            if num_bytes < request.input_bytes:
-                offers.append(VideoOffer(codec, seen, num_bytes, found.coding_s))
+    for (seen, tier), codec in itertools.product(tiers.items(), VIDEO_CODECS):
+        found = forecast(request, codec, peer, tier, at_s)
+        if found is None:
+            continue
+
+        # A change between edge and cloud pays in full, or both would get all packets.
+        is_change = in_use is not None and in_use.peer == peer.name and in_use.tier != tier
+        num_bytes = share_start(
+            found.next_bytes,
+            found.usual_bytes,
+            0.0 if is_change else sendable_bytes,
+            sustainable_bytes,
+        )
+        if num_bytes < request.input_bytes:
+            offers.append(VideoOffer(codec, seen, num_bytes, found.coding_s))
     return tuple(offers)

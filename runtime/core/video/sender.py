@@ -18,7 +18,7 @@ from drlctl.runtime.core.peers.table import Peer
 from drlctl.runtime.core.request import Attempt, Request
 from drlctl.runtime.core.streams import Chain, ChainName, Destination, Pause, Place, Stream
 from drlctl.runtime.media.video_packets import KEPT_FRAMES, CodedFrame
-from drlctl.runtime.messages import TIERS, extract_client
+from drlctl.runtime.messages import TIERS
 from drlctl.runtime.messages.video import Packets, VideoFault
 from drlctl.runtime.transport.codecs.payload import IDENTITY, Payload
 from drlctl.runtime.transport.codecs.raw import TensorHeader
@@ -66,7 +66,7 @@ def forecast(request: Request, codec: str, peer: Peer, tier: int, at_s: float) -
         usual_bytes = stream.camera_bytes
         coding_s += _estimate_decoding_s(request.video.coded, len(step.packets))
     else:
-        next_bytes, usual_bytes = _get_encoded_bytes(request, at_s)
+        next_bytes, usual_bytes = _get_encoded_bytes(stream, request, at_s)
         if not step.restarts:
             num_frames = request.video.number - stream.chains[step.name].last_frame
             next_bytes = min(next_bytes, usual_bytes * sizes.scale_to_gap(num_frames))
@@ -85,7 +85,7 @@ def _find_step(request: Request, codec: str, peer: Peer, tier: int, at_s: float)
     if at_s < frame.stream.pauses.get((destination, codec == CAMERA), Pause()).until_s:
         return None
 
-    name = ChainName(destination, codec, extract_client(request.request_id))
+    name = ChainName(destination, codec)
     if codec != CAMERA:
         name = name._replace(model=request.hosted.key)
         return _Step(name, restarts=_find_open(frame.stream, name, peer, at_s) is None)
@@ -137,10 +137,8 @@ def _get_coding_s(stream: Stream, at_s: float, *, is_camera: bool) -> float:
     return coding_s if at_s - measured_at_s < sizes.IDLE_S else 0.0
 
 
-def _get_encoded_bytes(request: Request, at_s: float) -> tuple[float, float]:
+def _get_encoded_bytes(stream: Stream, request: Request, at_s: float) -> tuple[float, float]:
     """The usual sizes of a key frame and of another frame, at QP 30."""
-    assert request.video is not None
-    stream = request.video.stream
     if at_s - stream.encoded_at_s < sizes.IDLE_S:
         return stream.key_bytes, stream.frame_bytes
     key_bytes = sizes.KEY_BYTES_PER_PIXEL * math.prod(request.hosted.manifest.input.shape[2:])
@@ -227,9 +225,11 @@ class VideoSender:
 
         decoding_s = _estimate_decoding_s(frame.coded, len(step.packets)) if frame.coded else 0.0
         num_frames = frame.number - chain.last_frame
-        attempt.video = Place(step.name, chain, chain.num_starts, num_frames, decoding_s)
+        attempt.video = Place(stream, step.name, chain, chain.num_starts, num_frames, decoding_s)
         chain.last_frame = frame.number
         chain.used_at_s = at_s
+        if not step.name.is_behind:
+            stream.destination = step.name.destination
         return step, chain
 
     def take_encoded(self, event: Coded) -> Attempt:
@@ -238,11 +238,13 @@ class VideoSender:
         if event.fault:
             return attempt
 
-        place, stream = _find_place(attempt)
+        place, stream = _get_place(attempt)
         packets = event.payload.headers[0].parameters
         assert isinstance(packets, Packets)
         num_bytes = packets.sizes[0] / sizes.scale_to_quantiser(QUANTISERS[place.name.codec])
-        stream.key_bytes, stream.frame_bytes = _get_encoded_bytes(attempt.request, event.at_s)
+        stream.key_bytes, stream.frame_bytes = _get_encoded_bytes(
+            stream, attempt.request, event.at_s
+        )
         stream.encoded_at_s = event.at_s
         if packets.track is not None:
             stream.key_bytes = num_bytes
@@ -258,7 +260,7 @@ def note_fault(attempt: Attempt, fault: VideoFault, at_s: float) -> bool:
     All messages in flight share a fault, so only the first report counts. Returns whether the
     pauses have just become long, which the owner should know.
     """
-    place, stream = _find_place(attempt)
+    place, stream = _get_place(attempt)
     if not place.chain.is_open or place.chain.num_starts != place.num_starts:
         return False
 
@@ -275,7 +277,7 @@ def note_fault(attempt: Attempt, fault: VideoFault, at_s: float) -> bool:
 
 def note_response(attempt: Attempt, at_s: float) -> None:
     """Learn the time for encoding and decoding from an attempt that has been answered."""
-    place, stream = _find_place(attempt)
+    place, stream = _get_place(attempt)
     is_camera = place.name.codec == CAMERA
     took_s = attempt.codec_s + sum([span.codec_s for span in attempt.upstream_spans[-1:]])
     usual_s = _get_coding_s(stream, at_s, is_camera=is_camera)
@@ -286,7 +288,6 @@ def note_response(attempt: Attempt, at_s: float) -> None:
         del stream.pauses[place.name.destination, is_camera]
 
 
-def _find_place(attempt: Attempt) -> tuple[Place, Stream]:
-    assert attempt.video is not None
-    assert attempt.request.video is not None
-    return attempt.video, attempt.request.video.stream
+def _get_place(attempt: Attempt) -> tuple[Place, Stream]:
+    assert attempt.video is not None, "it has joined a chain"
+    return attempt.video, attempt.video.stream

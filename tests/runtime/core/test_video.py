@@ -382,3 +382,4 @@ def test_a_start_is_shared_only_if_it_is_on_time_and_the_link_keeps_up() -> None
     assert share_start(11_000, 1_000, 10_000, 5_000) == 11_000
     assert share_start(11_000, 1_000, 50_000, 900) == 11_000
     assert share_start(500, 1_000, 50_000, 5_000) == 500
+    assert share_start(500, 1_000, 50_000, 900) == 1_000
