@@ -16,7 +16,7 @@ from msgspec.structs import replace
 
 from drlctl.cli import app
 from drlctl.operate.founding import prepare_site
-from drlctl.operate.services import Unit, make_controller_unit, make_node_unit
+from drlctl.operate.services import Unit, make_controller_unit, make_frontend_unit, make_node_unit
 from drlctl.operate.systemd_units import format_unit
 from drlctl.runtime.inference.providers import BackendConfig
 from drlctl.site.first_boot import FirstBoot, save_first_boot
@@ -60,7 +60,15 @@ def units(tmp_path: Path) -> list[Unit]:
     """Those of a first machine, in a folder whose name needs quoting."""
     folder = tmp_path / 'my 100% "$site"'
     prepare_site(folder)
-    return [make_controller_unit(folder), make_node_unit(folder / "node")]
+    file = tmp_path / "my cameras.toml"
+    cameras = make_frontend_unit(
+        "cameras", folder / "node", [str(file), "--http="], [tmp_path / "a"]
+    )
+    return [
+        make_controller_unit(folder),
+        make_node_unit(folder / "node"),
+        cameras._replace(readable=[file]),
+    ]
 
 
 @pytest.mark.slow

@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import os
+import re
+import socket
 from contextlib import ExitStack, closing
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated
@@ -16,6 +18,9 @@ if TYPE_CHECKING:
     from drlctl.frontends.cameras.config import CamerasConfig
     from drlctl.frontends.cameras.reports import CamerasReport
     from drlctl.monitoring.http_status import PagesConfig
+
+ANY_HOST = r"//(0\.0\.0\.0|\[::\]):"
+"""The part of a listening address that no browser can open."""
 
 
 def command(
@@ -102,6 +107,7 @@ def _configure_pages(http: str, address: str) -> PagesConfig | None:
 def _run(config: CamerasConfig, pages: PagesConfig | None, address: str) -> CamerasReport:
     from drlctl.frontends.cameras.config import STDOUT
     from drlctl.frontends.cameras.live_view import serve_live_view
+    from drlctl.frontends.cameras.log_thread import log_in_thread
     from drlctl.frontends.cameras.process import CameraProcess
     from drlctl.frontends.cameras.report_files import keep_report_file
     from drlctl.monitoring.systemd import is_supervised, notify_systemd
@@ -112,12 +118,12 @@ def _run(config: CamerasConfig, pages: PagesConfig | None, address: str) -> Came
         config = config._replace(receivers={"stdout": STDOUT})
 
     process = CameraProcess(config, address)
-    with ExitStack() as stack:
+    with log_in_thread(), ExitStack() as stack:
         save = stack.enter_context(keep_report_file(config.path))
         if pages is not None:
             view = stack.enter_context(closing(serve_live_view(pages, process)))
-            process.live_view = view.address
-            note(f"Live view: {view.address}{_describe_login(pages)}")
+            process.live_view = re.sub(ANY_HOST, f"//{socket.gethostname()}:", view.address)
+            note(f"Live view: {process.live_view}{_describe_login(pages)}")
         with stop_on_signals(process.stop), notify_systemd(process):
             return process.run(save)
 

@@ -63,7 +63,7 @@ def command(
     with Context(keys) as context, closing(Questions(context, addresses)) as questions:
 
         def ask() -> SystemStatus:
-            return questions.ask() if address else _add_cameras(questions.ask())
+            return questions.ask() if address else _add_cameras(questions.ask(), site)
 
         if watch:
             with suppress(KeyboardInterrupt), pause_progress():
@@ -80,7 +80,7 @@ def command(
     raise typer.Exit(1 if status.problems else 0)
 
 
-def _add_cameras(status: SystemStatus) -> SystemStatus:
+def _add_cameras(status: SystemStatus, site: Path | None) -> SystemStatus:
     """The status with the reports of `drlctl cameras` on this host, and their problems."""
     from drlctl.frontends.cameras.report_files import read_running_reports
     from drlctl.operate.services import make_frontend_unit
@@ -89,7 +89,7 @@ def _add_cameras(status: SystemStatus) -> SystemStatus:
 
     reports = tuple(read_running_reports())
     problems = [line for report in reports for line in report.describe_problems()]
-    units = [make_frontend_unit("cameras", folder.absolute()) for folder in list_machines()]
+    units = [make_frontend_unit("cameras", folder.absolute()) for folder in list_machines(site)]
     if not reports and any(map(is_enabled, units)):
         problems.append(
             "the service of the cameras is DOWN; `journalctl --unit drlctl-cameras` has the reason"

@@ -139,13 +139,14 @@ class Camera:
             )
             with closing(answers):
                 for answered in answers:
-                    self._take(answered)
+                    self._take(answered, has_device=client.is_connected)
 
-    def _take(self, answered: AnsweredFrame) -> None:
+    def _take(self, answered: AnsweredFrame, *, has_device: bool) -> None:
         result = answered.result
         if result.response is None:
             self._num_failed += 1
-            self._note_fault("failing", f"{result.status}: {result.error}")
+            reason = result.error if has_device else "the device is unreachable"
+            self._note_fault("failing", reason or result.status)
         else:
             self._note_response(answered.frame.read_at_s)
         self.newest = (self._num_answered + self._num_failed, answered)

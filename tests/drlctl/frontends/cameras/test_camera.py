@@ -1,7 +1,8 @@
-"""Tests of a camera's states, in virtual time and without its thread."""
+"""Tests of a camera's states, in virtual time and without its thread, and of its log."""
 
 from __future__ import annotations
 
+import logging
 import threading
 from types import SimpleNamespace
 
@@ -10,6 +11,7 @@ import pytest
 from drlctl.frontends.cameras import camera as module
 from drlctl.frontends.cameras.camera import Camera
 from drlctl.frontends.cameras.config import CameraConfig
+from drlctl.frontends.cameras.log_thread import log_in_thread
 
 
 @pytest.fixture
@@ -57,3 +59,18 @@ def test_a_camera_is_missed_only_after_its_own_period(clock: SimpleNamespace) ->
     assert camera.check().state == "ok"
     clock.now_s = 175
     assert camera.check().reason == "rtsp://door gives no frames"
+
+
+def test_a_blocked_log_holds_up_no_thread(monkeypatch: pytest.MonkeyPatch) -> None:
+    is_open = threading.Event()
+    written = []
+    handler = logging.Handler()
+    handler.emit = lambda record: is_open.wait(30) and written.append(record.msg)
+    monkeypatch.setattr(logging.getLogger(), "handlers", [handler])
+
+    with log_in_thread():
+        for text in ("down", "back"):
+            logging.getLogger(__name__).warning(text)
+        assert written == []
+        is_open.set()
+    assert written == ["down", "back"]

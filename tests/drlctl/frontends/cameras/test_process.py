@@ -208,6 +208,7 @@ def test_a_browser_shows_boxes_and_problems_and_only_then_are_frames_drawn(
     tmp_path: Path,
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
+    monkeypatch.setattr("drlctl.frontends.cameras.camera.PATIENCE_S", 0.0)
     drawn = []
     draw = live_view.draw_result
     monkeypatch.setattr(live_view, "draw_result", lambda *args: drawn.append(1) or draw(*args))
