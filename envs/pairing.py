@@ -23,8 +23,10 @@ from msgspec.structs import replace
 from drlctl.envs.cost.model import CostModel, build_cost_model, list_allowed_decisions
 from drlctl.envs.cost.predictor import Predictor
 from drlctl.envs.cost.ranges import compute_median_rate
+from drlctl.envs.lossy import DEFAULT_CODECS
 from drlctl.envs.observation_batch import RawState
 from drlctl.envs.scenario import LONGER_KEYS, Scenario
+from drlctl.runtime.artifacts.losses import FINE_WEBP, Evidence, select_image_codecs
 from drlctl.runtime.core.topology import TierConfig
 from drlctl.runtime.errors import InvalidConfig, InvalidDecision, InvalidProfile
 from drlctl.runtime.host.advice import quote
@@ -49,6 +51,7 @@ def pair(scenario: Scenario, profile: Profile) -> ProfiledScenario:
         InvalidConfig: The scenario cannot run with this model. No decision can meet its deadline,
             or its background requests use a variant that the model does not have.
     """
+    scenario = adopt_image_codecs(scenario, profile.evidence)
     if profile.table:
         chosen = _stretch_to_table(scenario, profile)
     else:
@@ -66,6 +69,18 @@ def pair(scenario: Scenario, profile: Profile) -> ProfiledScenario:
     _check_measured(chosen, profile)
     _check_deadline(chosen, profile)
     return ProfiledScenario(chosen, profile)
+
+
+def adopt_image_codecs(scenario: Scenario, evidence: dict[str, Evidence] | None) -> Scenario:
+    """The scenario with the codecs that a model's build chose, in place of the default ones.
+
+    The profiles of a model without evidence for FINE_WEBP have the default ones, so these stay.
+    """
+    chosen = select_image_codecs(evidence)
+    if scenario.codecs != DEFAULT_CODECS or FINE_WEBP not in chosen:
+        return scenario
+    named = (codec for codec in DEFAULT_CODECS if codec in scenario.lossy.named)
+    return replace(scenario, codecs=tuple(dict.fromkeys((*chosen, *named))))
 
 
 def _choose_background_variant(profile: Profile) -> str:

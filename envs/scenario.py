@@ -216,7 +216,8 @@ class Scenario(Config, kw_only=True):
     """Codecs that a decision may choose for the links, if lossless or allowed by `[lossy]`.
 
     Images can be avif, jpeg or webp with a quality of 1 to 100, and `webp30/2` also halves both
-    sides. A site replaces the default by jpeg75 and webp30.
+    sides. The default gives way to webp75 and webp30 if `models add` chose them for the model.
+    Otherwise, a site replaces it by jpeg75 and webp30.
     """
     topology: Topology = Topology()
     """Machines, links and energy model."""

@@ -35,8 +35,8 @@ from drlctl.runtime.artifacts.losses import (
     ALL_TECHNIQUES,
     CONFIDENT_EXITS,
     EXITS,
-    IMAGE_CODECS,
     find_techniques,
+    select_image_codecs,
 )
 from drlctl.runtime.artifacts.manifest import load_manifest
 from drlctl.runtime.host.advice import quote
@@ -72,18 +72,19 @@ def measure_reference(model_dir: Path, scenario: Scenario, policy_spec: str = ""
 
     It is measured once for each build of the model. Raises UnknownModel.
 
-    If the scenario names no codecs for images, the profile has those that a model's build measures.
+    If the scenario names no codecs for images, the profile has those that the model's build chose.
     For a `policy_spec` that is a class or an agent, it also has the default ones of the Gymnasium
     environments, which may be among its actions.
     """
+    manifest = load_manifest(model_dir)
     codecs = scenario.techniques.image_codecs
     if codecs == NO_TECHNIQUES.image_codecs:
-        codecs = IMAGE_CODECS
+        codecs = select_image_codecs(manifest.evidence)
         if policy_spec and not find_heuristic(policy_spec):
             codecs += NO_TECHNIQUES.image_codecs
     named = filter(is_for_images, scenario.lossy.named)
     measured = sorted({*codecs, *scenario.techniques.codecs, *named})
-    key = ("reference", SOFTWARE_VERSION, load_manifest(model_dir), measured)
+    key = ("reference", SOFTWARE_VERSION, manifest, measured)
     return measure_once(key, Profile, lambda: build_reference_profile(model_dir, measured))
 
 
@@ -234,7 +235,8 @@ def _warn_of_unused_settings(
 
     techniques = scenario.techniques
     named = set(techniques.codecs)
-    if set(techniques.image_codecs) not in (set(NO_TECHNIQUES.image_codecs), set(IMAGE_CODECS)):
+    defaults = set(NO_TECHNIQUES.image_codecs), set(select_image_codecs(profile.evidence))
+    if set(techniques.image_codecs) not in defaults:
         named.update(techniques.image_codecs)
     if unused := named - {decision.codec for decision in useful}:
         log.warning(

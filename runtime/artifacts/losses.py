@@ -35,8 +35,9 @@ A late response is worth more.
 """
 CODEC_SUFFIX = "-codec"
 """Distinguishes the tensor codecs `int8` and `fp16` from the model variants of the same names."""
-IMAGE_CODECS = ("jpeg75", "webp30")
-"""The codecs for images that a build tests, and that the pretrained policy can choose."""
+FINE_JPEG, FINE_WEBP, COARSE_WEBP = "jpeg75", "webp75", "webp30"
+IMAGE_CODECS = (FINE_JPEG, FINE_WEBP, COARSE_WEBP)
+"""The codecs for images that a build tests. A model uses two of them (`select_image_codecs`)."""
 MIN_EXAMPLES = 10
 """The fewest examples that must count before graceful degradation may use a technique.
 
@@ -245,6 +246,14 @@ def find_techniques(model: JudgedModel, decision: Decision) -> dict[str, str]:
         name = name_codec(decision.codec)
         used[name] = name
     return used
+
+
+def select_image_codecs(evidence: dict[str, Evidence] | None) -> tuple[str, str]:
+    """The codecs for images that a model's policy has by default.
+
+    A build keeps the evidence of FINE_WEBP only if it is the better choice for that model.
+    """
+    return (FINE_WEBP if FINE_WEBP in (evidence or {}) else FINE_JPEG), COARSE_WEBP
 
 
 def name_codec(codec: str) -> str:

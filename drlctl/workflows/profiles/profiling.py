@@ -20,7 +20,13 @@ from drlctl.console.output import ProgressLine, note
 from drlctl.envs.cost.speeds import fit_profile_to_speeds, read_reported_speeds
 from drlctl.envs.live.system import LiveSystem
 from drlctl.envs.live.training_job import build_job_access
-from drlctl.envs.pairing import ProfiledScenario, describe_stretch, pair, stretch_to_model
+from drlctl.envs.pairing import (
+    ProfiledScenario,
+    adopt_image_codecs,
+    describe_stretch,
+    pair,
+    stretch_to_model,
+)
 from drlctl.envs.scenario import Scenario
 from drlctl.envs.simulation.calibration import Residuals, calibrate, make_calibration_scenario
 from drlctl.policy.fallback import NODE_ENTRY
@@ -105,7 +111,8 @@ def profile_live(scenario: Scenario, progress: Progress) -> tuple[Profile, Resid
     Raises MissingExtra if the model is not built and cannot be, SystemFailure if a node does not
     start, PeerLost if it does not answer, and what `profile_job_live` raises.
     """
-    ensure_model(scenario.model, progress=progress)
+    manifest = load_manifest(ensure_model(scenario.model, progress=progress))
+    scenario = adopt_image_codecs(scenario, manifest.evidence)
     with (
         start_scenario_nodes(scenario) as nodes,
         keep_host_awake(wanted=scenario.evaluation.keep_awake) as awake,

@@ -16,7 +16,7 @@ empty predictions, and one that most of the examples share.
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from functools import partial
 from typing import NamedTuple
 
@@ -25,12 +25,14 @@ from msgspec.structs import replace
 
 from drlctl.runtime.artifacts.examples import Examples, ExitResults, sample_indices
 from drlctl.runtime.artifacts.losses import (
+    FINE_WEBP,
     IMAGE_CODECS,
     MIN_EXAMPLES,
     Evidence,
     find_techniques,
     name_choice,
     name_codec,
+    select_image_codecs,
 )
 from drlctl.runtime.artifacts.manifest import Manifest
 from drlctl.runtime.artifacts.reading import CLASS, TENSORS
@@ -44,6 +46,7 @@ from drlctl.runtime.inference.engine import Engine
 from drlctl.runtime.inference.quality import KINDS, make_prediction_kind
 from drlctl.runtime.media.images import ImageFiles
 from drlctl.runtime.messages import Decision
+from drlctl.runtime.models.building.fine_codec import is_webp_better
 from drlctl.runtime.transport.codecs import is_for_images, is_for_video
 from drlctl.runtime.transport.codecs.payload import pack, unpack
 from drlctl.runtime.transport.codecs.video import QUANTISERS
@@ -175,9 +178,27 @@ def collect_evidence(
 
     `manifest`: the engine's, with measured times and thresholds.
     """
+    evidence = _test_choices(engine, manifest, graded, _list_choices(manifest))
+    if FINE_WEBP not in evidence:
+        return evidence
+
+    if not is_webp_better(manifest, evidence, graded[0].example.inputs(0)):
+        del evidence[FINE_WEBP]
+    combinations = (
+        replace(manifest.decide_whole(variant), codec=codec)
+        for variant in manifest.variants
+        if variant != manifest.full_variant
+        for codec in select_image_codecs(evidence)
+    )
+    return evidence | _test_choices(engine, manifest, graded, combinations)
+
+
+def _test_choices(
+    engine: Engine, manifest: Manifest, graded: Sequence[GradedExample], choices: Iterable[Decision]
+) -> dict[str, Evidence]:
     is_background = _find_background(manifest, [each.summary for each in graded])
     evidence = {}
-    for choice in _list_choices(manifest):
+    for choice in choices:
         if choice.codec == "identity":
             tested = np.arange(len(graded))
             exits = np.full(len(graded), choice.exit)
@@ -256,7 +277,7 @@ def _find_background(manifest: Manifest, summaries: Sequence[np.ndarray]) -> np.
 
 
 def _list_choices(manifest: Manifest) -> Iterator[Decision]:
-    """A decision for each lossy choice."""
+    """A decision for each lossy choice, except for the other variants with a codec."""
     exact = manifest.decide_whole(manifest.full_variant)
     for whole in map(manifest.decide_whole, manifest.variants):
         if whole != exact:
@@ -265,7 +286,7 @@ def _list_choices(manifest: Manifest) -> Iterator[Decision]:
             yield replace(whole, exit=exit)
             if manifest.variants[whole.variant].exit_thresholds:
                 yield replace(whole, exit=exit + 1, early_exit=True)
-        if manifest.images is not None:
+        if manifest.images is not None and whole == exact:
             yield from (replace(whole, codec=codec) for codec in IMAGE_CODECS)
 
     if manifest.images is not None and is_installed("video"):
