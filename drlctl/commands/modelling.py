@@ -218,6 +218,16 @@ def add_command(
             )
         ),
     ] = None,
+    student: Annotated[
+        str,
+        typer.Option(
+            help=(
+                "A small pretrained image network that becomes the variant `student` of a"
+                " classifier, with a head fitted to the samples. Its classes may be other ones."
+                " FILE.onnx, hf://OWNER/NAME, or a model that you have added."
+            )
+        ),
+    ] = "",
     epochs: Annotated[int, typer.Option(min=0, help="Epochs of fine-tuning on --data.")] = 0,
     name: NameOption = "",
     wide: WideOption = False,
@@ -273,6 +283,7 @@ def add_command(
         dtype=dtype,
         variants=split_names(variants),
         other_models=tuple(filter(None, variant or ())),
+        student=student,
         epochs=epochs,
     )
     fields = {"exits": "has_exits", "variant": "other_models"}

@@ -113,6 +113,9 @@ def make_portable(options: ModelOptions, spec: ModelSpec) -> ModelOptions:
         example=options.example and (spec.example or ""),
         weights=spec.weights or "",
         other_models=tuple(others),
+        student=options.student
+        if options.student in list_names()
+        else _make_absolute(options.student),
     )
 
 

@@ -9,6 +9,7 @@ from __future__ import annotations
 import shutil
 from collections.abc import Callable, Iterable, Sequence
 from pathlib import Path
+from tempfile import TemporaryDirectory
 
 import msgspec
 import numpy as np
@@ -35,7 +36,7 @@ from drlctl.runtime.models.added.description import (
     read_guess,
 )
 from drlctl.runtime.models.added.sources import fingerprint_source, is_source, name_target
-from drlctl.runtime.models.build import build_own, build_spec, ensure_model
+from drlctl.runtime.models.build import build_own, build_spec, ensure_model, ensure_trained_model
 from drlctl.runtime.models.building.memory_use import measure_loaded_bytes
 from drlctl.runtime.models.registry import (
     Addition,
@@ -65,7 +66,7 @@ from drlctl.runtime.models.remembered import (
 from drlctl.runtime.models.spec.options import NO_SAMPLES, ModelOptions, add_variant, name_option
 from drlctl.runtime.models.spec.preprocessing import UNKNOWN, UnknownPreprocessing, list_missing
 from drlctl.runtime.models.spec.settings import Settings
-from drlctl.runtime.models.spec.zoo import ZOO, ModelSpec
+from drlctl.runtime.models.spec.zoo import ZOO, ModelSpec, OtherModel
 from drlctl.workflows.modelling.forgetting import INPUT_OPTIONS, forget_inputs
 
 Ask = Callable[[UnknownPreprocessing], str]
@@ -199,7 +200,8 @@ def add_model(
             if model in list_names()
             else describe_file(model, options)
         )
-    spec = replace(spec, other_models=others)
+    student = _describe_student(spec, options, progress) if options.student else None
+    spec = replace(spec, other_models=others, student=student)
     source = ModelSource(fingerprint_source(target)) if is_source(target) else None
     addition = Addition(
         choose_origin(target, spec.name),
@@ -210,6 +212,28 @@ def add_model(
     if any(field in reset and not getattr(named, field) for field in INPUT_OPTIONS):
         forget_inputs(spec.name, folder, options)
     return report(folder)
+
+
+def _describe_student(spec: ModelSpec, options: ModelOptions, progress: Progress) -> OtherModel:
+    """The network that `--student` names, for the model `spec`.
+
+    Raises InvalidConfig for a model that can have none, and like `add_spec` and `build_spec`.
+    """
+    from drlctl.runtime.models.added import other_models
+
+    other_models.check_teacher(spec, options)
+    if options.student in list_names():
+        return other_models.describe_built(ensure_trained_model(options.student))
+    student = other_models.specify_student(options)
+    if student.graph is not None:
+        return other_models.describe_spec(student)
+
+    def show(phase: str, _share: float) -> None:
+        progress(f"the student: {phase}", 0.0)
+
+    # A PyTorch network is exported by building it.
+    with TemporaryDirectory() as scratch:
+        return other_models.describe_built(build_spec(student, Path(scratch), show))
 
 
 def _specify(
@@ -264,6 +288,11 @@ def _complete_options(target: str, named: ModelOptions, reset: Sequence[str]) ->
         name = own_name
 
     kept = recall_options(name, named, reset)
+    has_examples = named.data or named.samples or kept.data or kept.samples
+    if (kept.other_models or kept.student) and not has_examples:
+        note(f"{name} loses its --variant and --student, because these need examples")
+        kept = replace(kept, other_models=(), student="")
+
     fields = (select_given(kept) | select_given(kept.settings)).keys() - {"settings"}
     if fields:
         listed = ", ".join(sorted(set(map(name_option, fields))))

@@ -107,6 +107,7 @@ def _make_split_spec(target: str, shape: str, dtype: str) -> ModelSpec:
         variants=("fp32",),
         flops_shares={},
         other_models={},
+        student=None,
     )
 
 

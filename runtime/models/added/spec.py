@@ -8,7 +8,7 @@ It draws on the options, on what the network's maker has published, and on one r
     3. Work out the network's inputs, and the shapes of a typical request (inputs.py).
     4. Run the network once, and work out what its outputs mean (meaning.py).
     5. Complete the preprocessing of images. If a part is unknown, the model takes only tensors.
-    6. Refuse options without an effect, and choose the variants.
+    6. Refuse options without an effect, and choose the variants (default_variants.py).
 
 Settings travel as lists of `Source`, in which the first source with a value wins. An ONNX file
 needs no torch. A network's own inputs are the tensors that it takes itself. A request may differ
@@ -39,6 +39,7 @@ from drlctl.runtime.inference.own_inputs import OwnInputs
 from drlctl.runtime.media.images import CROPPING_FITS, ImageSpec, find_images
 from drlctl.runtime.messages import TensorSpec
 from drlctl.runtime.models.added import hub, texts
+from drlctl.runtime.models.added.default_variants import add_default_variants
 from drlctl.runtime.models.added.description import format_options
 from drlctl.runtime.models.added.imported_files import apply_options, import_file
 from drlctl.runtime.models.added.inputs import (
@@ -90,17 +91,7 @@ from drlctl.runtime.transport.codecs.raw import format_specs, make_tensor_spec
 
 FINE_TUNING_RATE = 1e-3
 """Peak learning rate for a network that is trained already."""
-RESOLUTIONS, SIDE_STEP = (5 / 7, 4 / 7, 3 / 7), 32
-"""The sides of lower resolutions, relative to the model's.
-
-They are rounded to a multiple of SIDE_STEP, which is the stride of most networks.
-"""
 HUB_FACTORY = f"{hub.__name__}:network"
-MIN_INT8_LAYERS, LARGE_MATRIX = 2, 1 << 16
-"""int8 is built for so many convolutions, or matrix products with so many weights.
-
-Smaller ones gain less than the conversions cost.
-"""
 _MEANING = (
     "prediction_type",
     "output",
@@ -200,7 +191,10 @@ def add_spec(target: str, options: ModelOptions, named: ModelOptions | None = No
     _check_all_used(spec, named or options)
     if options.variants:
         return spec
-    return _add_variants(spec, network)
+    if network.model is None:
+        return add_default_variants(spec, *_import_torch().describe_layers(spec))
+    precision = onnx_file.detect_precision(network.model)
+    return add_default_variants(spec, *onnx_file.describe_layers(network.model), precision)
 
 
 def _add_preprocessing(
@@ -813,59 +807,3 @@ def _are_names(classes: Sequence[str] | None) -> bool:
     Converters write mere numbers when they know no names.
     """
     return not all(map(str.isdecimal, classes or ()))
-
-
-def _add_resolutions(spec: ModelSpec) -> ModelSpec:
-    """Add lower resolutions of the last variant, if there are images to test them on."""
-    if (
-        spec.images is None
-        or spec.dataset is None
-        or not spec.is_untouched
-        or spec.prediction_type == TENSORS
-    ):
-        return spec
-
-    sides = dict.fromkeys(
-        SIDE_STEP * round(share * max(spec.input.shape[2:]) / SIDE_STEP) for share in RESOLUTIONS
-    )
-    return replace(
-        spec,
-        variants=(
-            *spec.variants,
-            *(f"{spec.variants[-1]}-{side}" for side in sides if side > SIDE_STEP),
-        ),
-    )
-
-
-def _add_variants(spec: ModelSpec, network: _Network) -> ModelSpec:
-    """The specification with the variants that are likely to save time.
-
-    A note says why it has no int8.
-    """
-    if network.model is None:
-        num_convolutions, matrix_sizes = _import_torch().describe_layers(spec)
-    else:
-        num_convolutions, matrix_sizes = onnx_file.describe_layers(network.model)
-    is_convolutional = num_convolutions >= MIN_INT8_LAYERS
-    has_large_products = sum(size >= LARGE_MATRIX for size in matrix_sizes) >= MIN_INT8_LAYERS
-
-    reason = ""
-    if network.model is not None and (precision := onnx_file.detect_precision(network.model)):
-        reason = f"the file is {precision} already; the variant fp32 is the file as it is"
-    elif spec.dataset is None:
-        reason = "there are no data to calibrate it"
-    elif not (is_convolutional or has_large_products):
-        reason = (
-            f"it has fewer than {MIN_INT8_LAYERS} convolutions or large matrix products; --variants"
-            " fp32,int8 tries all the same"
-        )
-    spec = (
-        replace(spec, notes=(f"no int8 variant, because {reason}",))
-        if reason
-        else replace(spec, variants=("fp32", "int8"))
-    )
-
-    # A vision transformer has learned the positions of one resolution.
-    if has_large_products and not is_convolutional:
-        return spec
-    return _add_resolutions(spec)

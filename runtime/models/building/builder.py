@@ -10,8 +10,9 @@ from_torch.py needs torch. The steps are:
        (checked_variants.py).
     2. Add early exits, if the user asked for them or if they save enough work (fitted_exits.py).
     3. Write the lossy variants, each with its own exits: int8, lower resolutions, and other models.
+       A classifier's resolutions and its student get fitted heads (fitted_heads.py).
     4. Measure times, accuracies, and the agreement with the full model (measure.py).
-    5. Drop the resolutions that are dominated or blind.
+    5. Drop the resolutions that are blind, or that other variants replace (ladder.py).
 
 These properties of the specification tell the kinds of models apart:
     own_inputs        set for a trained network that a user has added
@@ -23,8 +24,8 @@ These properties of the specification tell the kinds of models apart:
     is_trained_here   building the model includes a training
     is_shipped        both the network and its data come with drlctl
 
-The examples have three splits. `train` calibrates the lossy variants and fits exits, `validation`
-calibrates exits and cascades, and `test` calibrates nothing.
+The examples have three splits. `train` calibrates the lossy variants and fits exits and heads,
+`validation` calibrates exits and cascades, and `test` calibrates nothing.
 """
 
 from __future__ import annotations
@@ -51,6 +52,8 @@ from drlctl.runtime.models.building.blindness import check_not_blind
 from drlctl.runtime.models.building.checked_variants import EXACT, CheckedVariants, attach_variants
 from drlctl.runtime.models.building.comparison import HALF_TOLERANCE, Case
 from drlctl.runtime.models.building.fitted_exits import MAX_FITTED, ExitFitter
+from drlctl.runtime.models.building.fitted_heads import HeadFitter
+from drlctl.runtime.models.building.ladder import find_useless_rungs
 from drlctl.runtime.models.building.measure import measure
 from drlctl.runtime.models.datasets import name_publicly
 from drlctl.runtime.models.datasets.sample import SIZES, examples_of
@@ -63,10 +66,10 @@ from drlctl.runtime.models.graph.partition import find_stages, stage_at
 from drlctl.runtime.models.graph.staged_graph import StagedGraph
 from drlctl.runtime.models.graph.untouched import Untouched
 from drlctl.runtime.models.quantise.graph_variants import VARIANTS, take_calibration_inputs
-from drlctl.runtime.models.spec.variant_names import DENSE, parse_variant
+from drlctl.runtime.models.spec.variant_names import DENSE, STUDENT, parse_variant
 
 if TYPE_CHECKING:
-    from drlctl.runtime.models.spec.zoo import ModelSpec
+    from drlctl.runtime.models.spec.zoo import ModelSpec, OtherModel
 
 
 NUM_COMPARED = 4
@@ -133,7 +136,7 @@ def write_model(
     progress("cutting, and comparing with the original model", 0.0)
     variants = _prepare_variants(spec, original, manifest, splits[SPLITS[0]], directory)
     graph = _add_exact(spec, original, variants, splits["train"].inputs(0))
-    exits = None
+    exits = heads = None
     if graph is not None:  # else the model is offloaded as a whole
         if exits := plan_ordered_exits(spec, graph, splits["train"]):
             variants.replace_exact(exits.fitter.add_exits(graph, exits.cuts), graph)
@@ -147,7 +150,14 @@ def write_model(
             if (found := _add_worthwhile_exit(spec, graph, variants)) is not None:
                 exits, splits = found
                 splits["test"] = splits["test"].select_rows(slice(SIZES["test"]))
-        _add_lossy(spec, original, variants, graph, exits, train=splits["train"], progress=progress)
+        heads = _prepare_heads(spec, original, variants, graph, splits)
+        train = splits["train"]
+        _add_lossy(
+            spec, original, variants, graph, exits, heads=heads, train=train, progress=progress
+        )
+    if spec.student is not None:
+        progress("fitting a head to the student", 0.45)
+        _add_student(spec.student, heads, variants)
 
     for name, other in spec.other_models.items():
         try:
@@ -211,29 +221,20 @@ def _add_worthwhile_exit(
 def _drop_useless_resolutions(
     spec: ModelSpec, manifest: Manifest, variants: CheckedVariants
 ) -> Manifest:
-    """The manifest without the resolutions that may be blind, or that another variant dominates.
+    """The manifest without the resolutions that may be blind, or that other variants replace.
 
-    int8 stays, because its speed relative to fp32 depends on the processor.
+    It has a note for each of these, and for each fitted head that stays.
     """
     evidence = manifest.evidence or {}
     rivals = {name: each for name, each in evidence.items() if name in manifest.variants}
-    reasons = {}
-    for name, own in rivals.items():
-        if name in spec.other_models or not parse_variant(name).side:
-            continue
-        better = [
-            other
-            for other, each in rivals.items()
-            if each.saved_time > own.saved_time and each.agreement >= own.agreement
-        ]
-        if own.saved_time <= 0:
-            better.append(EXACT)
-        if own.flaw or better:
-            reasons[name] = (
-                own.flaw
-                or f"{better[-1]} is faster and agrees with the full model at least as often"
-            )
-            variants.remove(name)
+    others = (*spec.other_models, STUDENT)
+    resolutions = [name for name in rivals if name not in others and parse_variant(name).side]
+    # A resolution of int8 is built from fp32 if int8 fails.
+    sides = {parse_variant(name).side for name in spec.trial_variants}
+    on_trial = [name for name in resolutions if parse_variant(name).side in sides]
+    reasons = find_useless_rungs(rivals, resolutions, on_trial)
+    for name in reasons:
+        variants.remove(name)
 
     return replace(
         manifest,
@@ -246,6 +247,7 @@ def _drop_useless_resolutions(
         },
         notes=(
             *manifest.notes,
+            *(f"{name} {note}" for name, note in variants.head_notes.items() if note),
             *(f"no {name} variant, because {reason}" for name, reason in reasons.items()),
         ),
     )
@@ -394,6 +396,7 @@ def _add_lossy(
     graph: StagedGraph,
     exits: FittedExits | None,
     *,
+    heads: HeadFitter | None,
     train: Examples,
     progress: Progress,
 ) -> None:
@@ -405,6 +408,12 @@ def _add_lossy(
         plain, preprocessing = graphs[name]
         return plain if exits is None else exits.fitter.add_exits(plain, exits.cuts, preprocessing)
 
+    def add_resolution(name: str, base: str, side: int) -> None:
+        manifest = attach_variants(variants.manifest, variants.written)
+        smaller, preprocessing = lower_resolution(graphs[base][0], manifest, side, train)
+        graphs[name] = _refit(name, smaller, preprocessing, heads, variants), preprocessing
+        variants.add_resolution(name, base, add_exits(name), preprocessing)
+
     for number, name in enumerate(name for name in spec.variants if name != EXACT):
         progress(f"making and comparing {name}", 0.5 * (1 + number) / (1 + len(spec.variants)))
         parts = parse_variant(name)
@@ -413,12 +422,7 @@ def _add_lossy(
             if parts.side:
                 base = parts.graph if parts.graph in graphs else EXACT
                 written = f"{base}-{parts.side}"
-                manifest = attach_variants(variants.manifest, variants.written)
-                smaller, preprocessing = lower_resolution(
-                    graphs[base][0], manifest, parts.side, train
-                )
-                graphs[written] = smaller, preprocessing
-                variants.add_resolution(written, base, add_exits(written), preprocessing)
+                add_resolution(written, base, parts.side)
             else:
                 graphs[name] = _convert(spec, original, graph, name, train), None
                 variants.add_lossy(name, add_exits(name))
@@ -429,6 +433,54 @@ def _add_lossy(
             graphs.pop(written, None)
             variants.remove(written)
             variants.notes.append(f"no {name} variant, because {_format_reason(exc)}")
+
+
+def _refit(
+    name: str,
+    graph: StagedGraph,
+    preprocessing: VariantInput,
+    heads: HeadFitter | None,
+    variants: CheckedVariants,
+) -> StagedGraph:
+    """The graph of a lower resolution, with a fitted head if the model gets one that helps."""
+    if heads is not None:
+        graph, variants.head_notes[name] = heads.refit(graph, preprocessing)
+    return graph
+
+
+def _prepare_heads(
+    spec: ModelSpec,
+    original: Original,
+    variants: CheckedVariants,
+    graph: StagedGraph,
+    splits: Mapping[str, Examples],
+) -> HeadFitter | None:
+    """The fitter of heads; None if the model has no variants that get one."""
+    if not spec.fits_heads and spec.student is None:
+        return None
+    manifest = attach_variants(variants.manifest, variants.written)
+    measured = [splits[name] for name in SPLITS]
+    heads = HeadFitter(graph, manifest, original.convert, splits["train"], measured)
+    if heads.obstacle:
+        variants.notes.append(f"no fitted heads at lower resolutions, because {heads.obstacle}")
+    return heads
+
+
+def _add_student(student: OtherModel, heads: HeadFitter | None, variants: CheckedVariants) -> None:
+    """Write the student with a fitted head. Raises InvalidModel."""
+    if heads is None:
+        raise InvalidModel(
+            'a model whose graph cannot be rewritten can have no student; give --student ""'
+        )
+    try:
+        model, preprocessing, variants.head_notes[STUDENT] = heads.teach(student)
+        variants.add_uncut(STUDENT, model, preprocessing)
+    except InvalidModel as exc:
+        raise InvalidModel(f"the student cannot be a variant, because {exc}") from exc
+    except Exception as exc:  # the exceptions of onnx and ONNX Runtime have no common base
+        raise InvalidModel(
+            f"the student cannot be a variant, because {_format_reason(exc)}; name another network"
+        ) from exc
 
 
 def _convert(

@@ -7,8 +7,8 @@ a place where one node can hand the computation to the next. The comparison (com
 difference for each cut, and one for the run without a cut (UNCUT).
 
 builder.py calls `add_exact` first, which drops the cuts that change the prediction, or `add_whole`
-for a graph that cannot be cut. Then it calls `add_lossy`, `add_resolution` or `add_other_model` for
-each further variant, and `remove` for one that fails.
+for a graph that cannot be cut. Then it calls `add_lossy`, `add_resolution`, `add_other_model` or
+`add_uncut` for each further variant, and `remove` for one that fails.
 """
 
 from __future__ import annotations
@@ -66,6 +66,8 @@ class CheckedVariants:
     written: dict[str, WrittenVariant] = field(default_factory=dict)
     notes: list[str] = field(default_factory=list)
     """Notes for the user on why the model has or lacks cuts, exits, variants or batching."""
+    head_notes: dict[str, str] = field(default_factory=dict)
+    """Variant -> the rest of a sentence about its fitted head; empty if it has none."""
 
     def add_exact(self, graph: StagedGraph) -> StagedGraph:
         """Write the exact variant, and return its graph without cuts that change the prediction.
@@ -149,7 +151,13 @@ class CheckedVariants:
     def add_other_model(self, name: str, other: OtherModel, examples: Examples) -> None:
         """Write another model as a variant that is not cut. Raises like `adapt_other_model`."""
         manifest = attach_variants(self.manifest, self.written)
-        model, preprocessing = adapt_other_model(other, manifest, examples)
+        self.add_uncut(name, *adapt_other_model(other, manifest, examples))
+
+    def add_uncut(
+        self, name: str, model: onnx.ModelProto, preprocessing: VariantInput | None
+    ) -> None:
+        """Write a graph with the full model's outputs as a variant that is not cut."""
+        manifest = attach_variants(self.manifest, self.written)
         full = manifest.variants[EXACT]
         written = write_whole(
             model, self.inputs, full.outputs[-1], self.directory, name, exit_ends=manifest.exit_ends
@@ -177,6 +185,7 @@ class CheckedVariants:
     def remove(self, name: str) -> None:
         """Remove a variant's files, if it has some."""
         self.written.pop(name, None)
+        self.head_notes.pop(name, None)
         shutil.rmtree(self.directory / name, ignore_errors=True)
 
     def _check(self, name: str, written: WrittenVariant) -> dict[int, Deviation]:

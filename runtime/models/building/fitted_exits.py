@@ -10,14 +10,12 @@ workshop 2017.
 
 from __future__ import annotations
 
-import math
 from collections.abc import Callable, Sequence
 from copy import deepcopy
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
 import numpy as np
 import onnx
-from msgspec.structs import replace
 from onnx import TensorProto, helper
 
 from drlctl.runtime.artifacts.examples import Examples, sample_indices
@@ -25,15 +23,12 @@ from drlctl.runtime.artifacts.losses import DEFAULT_AGREEMENT
 from drlctl.runtime.artifacts.manifest import VariantInput
 from drlctl.runtime.artifacts.reading import PROBABILITIES, Reading
 from drlctl.runtime.errors import InvalidModel
-from drlctl.runtime.host.threads import map_in_threads
 from drlctl.runtime.inference.calibration import calibrate, compute_checks
 from drlctl.runtime.inference.deviation import Tensors
-from drlctl.runtime.inference.own_inputs import OwnInputs
-from drlctl.runtime.media.images import Frame, ImageFiles
-from drlctl.runtime.models.graph.basics import append_node, find_channel_axis
+from drlctl.runtime.models.building.features import append_pooling, find_features, observe_examples
+from drlctl.runtime.models.graph.basics import append_node
 from drlctl.runtime.models.graph.cut_points import find_cuts
 from drlctl.runtime.models.graph.staged_graph import StagedGraph
-from drlctl.runtime.models.graph.trial import open_trial_session
 
 MAX_FITTED = 1000
 """Largest number of examples that fit or judge the exits."""
@@ -45,7 +40,6 @@ DECAY, NUM_STEPS = 3e-3, 60
 """The weight of the squared norm in the loss, and the steps of L-BFGS."""
 UNSEEN_LOGIT = -30.0
 """The logit of a class that the network has predicted for no example."""
-FEATURE_TYPES = ("float32", "float16", "uint8")
 
 
 class _Head(NamedTuple):
@@ -90,7 +84,7 @@ class ExitFitter:
         self.places = {
             cut: share
             for cut, share in shares.items()
-            if 0 < share < LAST_PLACE and _find_features(exact, cut)
+            if 0 < share < LAST_PLACE and find_features(exact, cut)
         }
         """Each cut at which an exit can branch off -> the share of the operations before it."""
         self._logits: np.ndarray | None = None
@@ -136,7 +130,7 @@ class ExitFitter:
         model = deepcopy(graph.model)
         heads = self._fit(graph, cuts, preprocessing)
         names = [
-            self._append_head(model, _append_pooling(model, graph, cut), head)
+            self._append_head(model, append_pooling(model, graph, cut), head)
             for cut, head in zip(cuts, heads, strict=True)
         ]
         for index, name in enumerate(names):
@@ -179,40 +173,12 @@ class ExitFitter:
     ) -> list[np.ndarray]:
         """The logits of a graph's last exit [N, classes], then its features [N, F] at each cut."""
         model = deepcopy(graph.model)
-        pooled = [_append_pooling(model, graph, cut) for cut in cuts]
-        model.graph.output.extend(onnx.ValueInfoProto(name=name) for name in pooled)
-        session = open_trial_session(model)
-        read = self._make_reader(examples, preprocessing)
-
-        def run(index: int) -> Any:
-            return session.run(
-                [*graph.exit_outputs[-1], *pooled],
-                dict(zip(graph.cuts[0], read(index), strict=True)),
-            )
-
-        rows = map_in_threads(run, sample_indices(len(examples.labels), MAX_FITTED).tolist())
-        scores, *features = (
-            np.stack(column).reshape(len(rows), -1) for column in zip(*rows, strict=True)
+        pooled = [append_pooling(model, graph, cut) for cut in cuts]
+        rows = examples.select_rows(sample_indices(len(examples.labels), MAX_FITTED))
+        scores, *features = observe_examples(
+            model, [*graph.exit_outputs[-1], *pooled], rows, preprocessing or self._convert
         )
         return [self._reading.to_logits(scores), *features]
-
-    def _make_reader(
-        self, examples: Examples, preprocessing: VariantInput | None
-    ) -> Callable[[int], Tensors]:
-        """The function from the index of an example to a graph's inputs.
-
-        It decodes a file as a node does.
-        """
-        if preprocessing is None:
-            return lambda index: self._convert(examples.inputs(index))
-        own = OwnInputs(preprocessing)
-        if isinstance(examples.images, ImageFiles) and preprocessing.images is not None:
-            _, channels, height, width = preprocessing.input.shape
-            files = ImageFiles(
-                examples.images.files, channels, Frame(height, width, preprocessing.images)
-            )
-            examples = replace(examples, images=files)
-        return lambda index: own.convert([own.resize(examples.inputs(index)[0])])
 
     def _append_head(self, model: onnx.ModelProto, features: str, head: _Head) -> str:
         # Its single logit is the difference of the logits of its two classes.
@@ -237,45 +203,6 @@ class ExitFitter:
         return append_node(
             model, "Reshape", scores, np.array([-1, *self._output.shape[1:]], np.int64)
         )
-
-
-def _find_features(graph: StagedGraph, cut: int) -> tuple[str, tuple[int, ...]] | None:
-    """The name and the shape of the largest tensor of features at a cut."""
-    tensors = zip(graph.cuts[cut], graph.get_specs(cut), strict=True)
-    found = [
-        (name, spec.shape)
-        for name, spec in tensors
-        if spec.dtype in FEATURE_TYPES and len(spec.shape) > 1 and spec.shape[0] == 1
-    ]
-    return max(found, key=lambda pair: math.prod(pair[1]), default=None)
-
-
-def _append_pooling(model: onnx.ModelProto, graph: StagedGraph, cut: int) -> str:
-    """Append nodes that reduce a cut's features to float32 [N, F].
-
-    Flat features stay as they are. Returns the name of the nodes' output.
-    """
-    found = _find_features(graph, cut)
-    if found is None:
-        raise InvalidModel(f"partition point {cut} has no suitable features")
-    name, shape = found
-    tensor = append_node(model, "Cast", name, to=TensorProto.FLOAT)
-    if len(shape) == 2:
-        return tensor
-
-    axis = find_channel_axis(shape)
-    if axis != 1:
-        tensor = append_node(model, "Transpose", tensor, perm=[0, axis, *range(1, axis)])
-    mean = append_node(model, "GlobalAveragePool", tensor)
-    square = append_node(model, "GlobalAveragePool", append_node(model, "Mul", tensor, tensor))
-    variance = append_node(
-        model, "Relu", append_node(model, "Sub", square, append_node(model, "Mul", mean, mean))
-    )
-    return append_node(
-        model,
-        "Flatten",
-        append_node(model, "Concat", mean, append_node(model, "Sqrt", variance), axis=1),
-    )
 
 
 def _fit_head(features: np.ndarray, scores: np.ndarray) -> _Head:

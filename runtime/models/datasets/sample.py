@@ -62,6 +62,10 @@ SIZES = {"train": 100, "validation": 200, "test": 300}
 
 The part "train" is then used for calibration.
 """
+HEAD_SIZES = {"train": 200, "validation": 200, "test": 200}
+"""In place of SIZES, if "train" also fits the heads of lower resolutions."""
+STUDENT_SIZES = HEAD_SIZES | {"train": 400}
+"""A student may have to learn all classes from "train"."""
 SHARES = {"train": 7, "validation": 1, "test": 2}
 """Proportions in which the images for a training are divided, if their folder has no parts."""
 MAX_HELD = 2000
@@ -110,6 +114,8 @@ def examples_of(
             " again"
         )
 
+    if most is None and spec.fits_heads:
+        most = STUDENT_SIZES if spec.student else HEAD_SIZES
     if spec.is_trained_here and spec.images is None:
         dataset = load_dataset(spec.dataset, spec.fit.seed)
         return dataset.classes, dataset.splits

@@ -49,6 +49,8 @@ class ModelOptions(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fie
     """File of arrays with example inputs."""
     other_models: tuple[str, ...] = ()
     """Further variants, each as NAME=MODEL."""
+    student: str = ""
+    """A small pretrained network: an ONNX file, a hub model, or the name of an added model."""
     has_exits: bool = False
     """Whether the network's outputs are exits, the shallowest first."""
     further_inputs: dict[str, TensorSpec] = {}

@@ -35,6 +35,8 @@ GRAPH_NAMES = (
 
 The first is left out of a variant's name, unless the name would be empty.
 """
+STUDENT = "student"
+"""The variant that `--student` adds: another network, with a head that is fitted to the model."""
 SHARED_FORMS = ("pruned", "slim")
 """Forms for which the share of remaining FLOPs can be set."""
 VARIANT_PATTERN = re.compile(r"[A-Za-z0-9][A-Za-z0-9._+-]{0,31}")

@@ -16,7 +16,7 @@ from typing import Any, Literal
 import msgspec
 
 from drlctl.runtime.artifacts.manifest import VariantInput
-from drlctl.runtime.artifacts.reading import Reading
+from drlctl.runtime.artifacts.reading import CLASS, Reading
 from drlctl.runtime.artifacts.tensor_types import TensorType
 from drlctl.runtime.artifacts.text_input import TextInput
 from drlctl.runtime.errors import InvalidConfig
@@ -111,6 +111,10 @@ class ModelSpec(msgspec.Struct, frozen=True, kw_only=True):
     """
     other_models: dict[str, OtherModel] = {}
     """Further variants by name."""
+    trial_variants: tuple[str, ...] = ()
+    """The `variants` that drlctl has proposed, and keeps only if no two others can replace them."""
+    student: OtherModel | None = None
+    """A small network that becomes the variant STUDENT, with a head that is fitted to this one."""
     example: str | None = None
     """Imported file with inputs (npz), for a model without a data set. None: inputs are random."""
     further_inputs: dict[str, TensorSpec] = {}
@@ -236,6 +240,13 @@ class ModelSpec(msgspec.Struct, frozen=True, kw_only=True):
         return bool(self.own_inputs) and not self.is_trained_here
 
     @property
+    def fits_heads(self) -> bool:
+        """Whether it is a classifier with variants whose heads are fitted to its predictions."""
+        has_resolutions = any(parse_variant(name).side for name in self.variants)
+        is_classifier = self.is_untouched and self.prediction_type == CLASS
+        return is_classifier and (has_resolutions or self.student is not None)
+
+    @property
     def is_shipped(self) -> bool:
         """Whether both the network and its data come with drlctl."""
         return (
@@ -277,11 +288,12 @@ class ModelSpec(msgspec.Struct, frozen=True, kw_only=True):
                     " fp32 before it"
                 )
 
-        if self.other_models and not (self.dataset and "fp32" in self.variants):
-            raise InvalidConfig(
-                "--variant needs the variant fp32, and examples to compare them on; give"
-                " --samples or --data"
-            )
+        for option, given in (("--variant", self.other_models), ("--student", self.student)):
+            if given and not (self.dataset and "fp32" in self.variants):
+                raise InvalidConfig(
+                    f"{option} needs the variant fp32, and examples to compare them on; give"
+                    " --samples or --data"
+                )
 
     def _check_training(self, forms: list[str]) -> None:
         """Raise InvalidConfig if the network, or a variant of these forms, cannot be trained."""

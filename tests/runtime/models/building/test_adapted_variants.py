@@ -75,32 +75,32 @@ def test_a_classifier_gets_lower_resolutions_that_share_its_weights(tmp_path: Pa
         data=colours(tmp_path),
     )
     manifest = engine.manifest
-    assert list(manifest.variants) == ["fp32", "int8", "int8-96"]
+    assert list(manifest.variants) == ["fp32", "int8", "int8-64"]
     assert (
-        "no int8-160 variant, because int8-96 is faster and agrees with the full model at"
+        "no int8-160 variant, because int8-64 is faster and agrees with the full model at"
         " least as often"
     ) in manifest.notes
     assert not list(tmp_path.rglob("int8-160"))
-    assert manifest.variants["int8-96"].weights.path == "int8/weights.safetensors"
-    assert manifest.variants["int8-96"].cuts[1][0].shape[2:] == (12, 12)
+    assert manifest.variants["int8-64"].weights.path == "int8/weights.safetensors"
+    assert manifest.variants["int8-64"].cuts[1][0].shape[2:] == (8, 8)
 
     file = np.fromfile(tmp_path / "images/green/0.png", np.uint8)
     pixels = manifest.decode(file)
     tensor = OwnInputs(manifest).normalise(pixels)
-    rows = [[manifest.decode(file, "int8-96")], [pixels], [tensor]]
-    assert rows[0][0].shape == (1, 3, 96, 96)
-    assert manifest.any_batch("int8-96", *manifest.whole_segment)
-    batched = engine.run_batch("int8-96", *manifest.whole_segment, rows)
+    rows = [[manifest.decode(file, "int8-64")], [pixels], [tensor]]
+    assert rows[0][0].shape == (1, 3, 64, 64)
+    assert manifest.any_batch("int8-64", *manifest.whole_segment)
+    batched = engine.run_batch("int8-64", *manifest.whole_segment, rows)
     for outputs in (
         *batched,
-        *(outputs for row in rows for outputs in predictions(engine, row, "int8-96")),
+        *(outputs for row in rows for outputs in predictions(engine, row, "int8-64")),
     ):
         np.testing.assert_allclose(outputs, predictions(engine, [pixels])[0], atol=0.05)
 
     batch = np.concatenate([tensor, tensor])
     assert not manifest.fits_all_variants([make_tensor_spec(batch)])
     with pytest.raises(InvalidTensor, match="takes one image"):
-        engine.run("int8-96", *manifest.whole_segment, [batch])
+        engine.run("int8-64", *manifest.whole_segment, [batch])
 
 
 @pytest.mark.parametrize(

@@ -1,0 +1,100 @@
+"""Which resolutions a build drops, and which of the finer codecs it keeps."""
+
+from __future__ import annotations
+
+from types import SimpleNamespace
+from typing import Any
+
+import numpy as np
+import pytest
+
+from drlctl.envs.lossy import DEFAULT_CODECS
+from drlctl.envs.pairing import adopt_image_codecs
+from drlctl.envs.scenario import load_scenario
+from drlctl.runtime.artifacts.losses import Evidence, select_image_codecs
+from drlctl.runtime.models.building.fine_codec import is_webp_better
+from drlctl.runtime.models.building.ladder import find_useless_rungs
+
+
+def measured(agreement: float, time: float = 1.0, sent: float = 1.0, num: int = 400) -> Evidence:
+    return Evidence(
+        techniques=(),
+        num_examples=num,
+        num_changed=round(num * (1 - agreement)),
+        saved_time=1 - time,
+        saved_traffic=1 - sent,
+    )
+
+
+def find_dropped(variants: dict[str, Evidence], *, are_named: bool = False) -> dict[str, str]:
+    resolutions = [name for name in variants if "-" in name]
+    return find_useless_rungs(variants, resolutions, () if are_named else resolutions)
+
+
+def test_a_rung_gives_way_to_a_pair_unless_that_may_be_noise_or_the_user_has_named_it() -> None:
+    def make(num: int) -> dict[str, Evidence]:
+        points = {"int8": (0.95, 0.5), "int8-128": (0.6, 0.3), "int8-96": (0.35, 0.1)}
+        return {name: measured(*point, num=num) for name, point in points.items()}
+
+    assert find_dropped(make(400)) == {
+        "int8-128": "taking turns between int8-96 and int8 agrees with the full model more often"
+        " in the same time"
+    }
+    assert not find_dropped(make(20))
+    assert not find_dropped(make(400), are_named=True)
+
+
+def test_a_rung_stays_if_it_pays_on_another_processor() -> None:
+    """Here int8 gains nothing, so fp32 and the student beat int8-160. With VNNI they do not."""
+    variants = {
+        "int8": measured(0.8, 1.1),
+        "int8-160": measured(0.65, 0.55),
+        "student": measured(0.5, 0.1),
+    }
+    assert not find_dropped(variants)
+    assert list(find_dropped(variants | {"int8-160": measured(0.51, 0.55)})) == ["int8-160"]
+
+
+def test_a_rung_that_degradation_cannot_use_replaces_none() -> None:
+    variants = {
+        "int8": measured(0.95, 0.5),
+        "int8-96": measured(0.4, 0.2),
+        "int8-64": measured(0.3, 0.05),
+    }
+    assert list(find_dropped(variants)) == ["int8-64"]
+
+
+@pytest.mark.parametrize(
+    ("webp", "full_s", "is_better"),
+    [
+        (measured(0.8, sent=0.4), 1e3, True),
+        (measured(0.74, sent=0.4), 1e3, True),
+        (measured(0.65, sent=0.4), 1e3, False),
+        (measured(0.8, sent=0.7), 1e3, False),
+        (measured(0.8, sent=0.4), 1e-9, False),
+    ],
+    ids=["better", "within the noise", "worse", "larger", "slow for this model"],
+)
+def test_webp_replaces_jpeg_only_where_it_pays(
+    webp: Evidence, full_s: float, *, is_better: bool
+) -> None:
+    manifest: Any = SimpleNamespace(full_reference_s=full_s)
+    evidence = {"jpeg75": measured(0.75, sent=0.6), "webp75": webp}
+    assert is_webp_better(manifest, evidence, [np.zeros((1, 3, 16, 16), np.uint8)]) == is_better
+
+
+def test_a_model_without_evidence_for_webp75_keeps_jpeg75() -> None:
+    older = {"jpeg75": measured(0.75), "webp30": measured(0.6)}
+    assert select_image_codecs(older) == select_image_codecs(None) == ("jpeg75", "webp30")
+    assert select_image_codecs(older | {"webp75": measured(0.8)}) == ("webp75", "webp30")
+
+
+def test_a_scenario_with_the_default_codecs_gets_those_of_the_model() -> None:
+    def adopt(evidence: dict[str, Evidence], *settings: str) -> tuple[str, ...]:
+        return adopt_image_codecs(load_scenario("camera", settings=settings), evidence).codecs
+
+    newer = {"webp75": measured(0.8)}
+    assert adopt(newer) == ("webp75", "webp30")
+    assert adopt(newer, 'lossy.always=["jpeg20"]') == ("webp75", "webp30", "jpeg20")
+    assert adopt(newer, 'codecs=["jpeg75"]') == ("jpeg75",)
+    assert adopt({"jpeg75": measured(0.75)}) == DEFAULT_CODECS
