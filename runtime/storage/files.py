@@ -71,6 +71,8 @@ def replace_atomically(path: Path) -> Iterator[Path]:
     temporary = Path(name)
     try:
         yield temporary
+        with _ignore_unsupported():
+            temporary.chmod(0o600)  # the writer may have put a file of its own there
         with temporary.open("r+b") as file, _ignore_unsupported():
             os.fsync(file.fileno())
         os.replace(temporary, path)

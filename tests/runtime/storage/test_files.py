@@ -20,6 +20,7 @@ from drlctl.runtime.storage.files import (
     hold_lock,
     make_private_temporary_dir,
     read_json,
+    replace_atomically,
     replace_directory,
     resolve_below,
     write_atomically,
@@ -217,3 +218,12 @@ def test_own_models_are_outside_the_cache_unless_only_that_is_set(
     for variable, folder in folders.items():
         monkeypatch.setenv(variable, "/set")
         assert get_models_dir() == Path(folder)
+
+
+def test_a_file_stays_private_if_its_writer_replaces_the_temporary_one(tmp_path: Path) -> None:
+    (tmp_path / "own").write_bytes(b"weights")
+    (tmp_path / "own").chmod(0o644)
+    with replace_atomically(tmp_path / "file") as temporary:
+        (tmp_path / "own").replace(temporary)
+    assert (tmp_path / "file").read_bytes() == b"weights"
+    assert (tmp_path / "file").stat().st_mode & 0o777 == 0o600
