@@ -7,6 +7,7 @@ fixed fraction f is 0 if batches gain nothing, and 1 if further requests are fre
 from __future__ import annotations
 
 from collections.abc import Callable
+from contextlib import suppress
 from functools import partial
 from statistics import median_low
 from timeit import timeit
@@ -95,17 +96,30 @@ def measure_batches(
 
 
 def measure_engine_batches(engine: Engine, variant: str, max_batch: int | None) -> BatchCost:
-    """`measure_batches` with random inputs through a whole variant. Raises like `Engine.run`."""
+    """`measure_batches` with random inputs through a whole variant. Raises like `Engine.run`.
+
+    An accelerator keeps a warmed-up session for each of the useful sizes.
+    """
     whole = (variant, *engine.manifest.whole_segment)
     if max_batch == 1 or engine.uses_backend or not engine.manifest.any_batch(*whole):
         return BatchCost()
     row = make_random_inputs(engine.manifest.variants[variant], 0, np.random.default_rng(0))
 
     def time_batch_s(size: int) -> float:
+        engine.add_batch_sizes(variant, size)
         return timeit(partial(engine.run_batch, *whole, [row] * size), number=1)
 
     effort = ON_CPU if engine.is_on_cpu(variant) else ON_ACCELERATOR
-    return measure_batches(time_batch_s, max_batch, effort)
+    cost = measure_batches(time_batch_s, max_batch, effort)
+    engine.drop_batch_sizes(cost.max_batch)
+    return cost
+
+
+def warm_up_variants(engine: Engine, max_batch: int) -> None:
+    """Give each loaded variant on an accelerator its batch sizes, as far as the memory allows."""
+    for variant in engine.variants:
+        with suppress(OutOfMemory):
+            engine.add_batch_sizes(variant, max_batch)
 
 
 def _time_size_s(time_batch_s: Callable[[int], float], effort: Effort, size: int) -> float:

@@ -55,7 +55,7 @@ from drlctl.runtime.errors import (
 from drlctl.runtime.host.limits import return_free_memory
 from drlctl.runtime.inference.accelerators import NO_MEMORY, has_provider, list_accelerators
 from drlctl.runtime.inference.backend import BackendSession
-from drlctl.runtime.inference.batching import stack, unstack
+from drlctl.runtime.inference.batching import list_batch_sizes, stack, unstack
 from drlctl.runtime.inference.deviation import TOLERANCE, measure_deviation
 from drlctl.runtime.inference.merged_shapes import merge_shapes
 from drlctl.runtime.inference.own_inputs import OwnInputs
@@ -323,6 +323,23 @@ class Engine:
         """
         return self._get_runner(variant, start, stop, exit).run_batch(rows)
 
+    def add_batch_sizes(self, variant: str, max_batch: int) -> None:
+        """Prepare an accelerator for batches up to this size through a whole variant.
+
+        It computes the rows of other segments one after another. Raises OutOfMemory.
+        """
+        whole = (variant, *self.manifest.whole_segment)
+        if not self.manifest.any_batch(*whole) or self.is_on_cpu(variant):
+            return
+        if isinstance(runner := self._get_runner(*whole), _Runner):
+            for size in list_batch_sizes(max_batch):
+                runner.local.add_batch_size(size)
+
+    def drop_batch_sizes(self, max_batch: int) -> None:
+        """Free an accelerator's memory for batches that are larger than this."""
+        for _, runner in self._list_runners():
+            runner.local.drop_batch_sizes(max_batch)
+
     def _get_runner(
         self, variant: str, start: int, stop: int, exit: int | None
     ) -> _Runner | _Chain:
@@ -518,6 +535,7 @@ class Engine:
             num_threads,
             optimised,
             kept,
+            any_batch=segment.any_batch,
         )
 
     def _choose_threads(self, variant: str, file: SegmentFile) -> int:

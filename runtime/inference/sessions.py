@@ -28,7 +28,7 @@ from typing import Any, NamedTuple
 import numpy as np
 import onnxruntime as ort
 
-from drlctl.runtime.errors import SystemFailure
+from drlctl.runtime.errors import OutOfMemory, SystemFailure
 from drlctl.runtime.host.limits import read_free_memory_bytes
 from drlctl.runtime.inference import tensorrt_cache
 from drlctl.runtime.inference.accelerators import (
@@ -64,6 +64,12 @@ MEMORY_SHARE = 0.75
 A request that needs more fails, and the process goes on.
 """
 
+MAX_COPIED_BYTES = 1 << 30
+"""The most memory for the weights of a graph's sessions for batches.
+
+The accelerator also needs room for other models, and for the next version of this one.
+"""
+
 Feed = dict[str, np.ndarray]
 
 _RUN_OPTIONS: ContextVar[Cancellation | None] = ContextVar("run options", default=None)
@@ -87,6 +93,10 @@ class Graph(NamedTuple):
     """
     kept: Path | None = None
     """The file in which to keep the optimised graph."""
+    any_batch: bool = False
+    """Whether it takes any number of rows, and computes each as it would alone."""
+    expected: Sequence[np.ndarray] | None = None
+    """The outputs for `example`. By default, the CPU computes them."""
 
 
 class Ranking(NamedTuple):
@@ -161,6 +171,10 @@ class ProviderSession:
         self._graph = graph
         self._providers = tuple(providers)
         self._changing = threading.Lock()
+        has_sizes = graph.any_batch and self._providers != (CPU,)
+        self._row_shapes = [tensor.shape[1:] for tensor in graph.example()] if has_sizes else []
+        self._by_size: dict[int, ort.InferenceSession] = {}
+        """The session in use, and on an accelerator those for larger batches."""
         self.missing: dict[str, str] = {}
         """Provider that has not started -> why."""
         self._failures: dict[str, str] = {}
@@ -235,7 +249,63 @@ class ProviderSession:
 
         `frees_memory`: afterwards, return the memory that ONNX Runtime would keep for the next run.
         """
-        session = self.session
+        if self.provider != CPU and (num_rows := self._count_rows(feed)) > 1:
+            return self._run_padded(feed, num_rows)
+        return self._run_on(self.session, feed, frees_memory=frees_memory)
+
+    def add_batch_size(self, size: int) -> None:
+        """On an accelerator, open a session for batches of this size, and run it once.
+
+        CUDA plans each convolution anew whenever a session's input shape changes, which takes up
+        to a second and cannot be cancelled. So each session only ever gets one shape.
+        Raises OutOfMemory if the accelerator cannot have another session.
+        """
+        by_size, provider, graph = self._by_size, self.provider, self._graph
+        if provider == CPU or size in by_size:
+            return
+        num_bytes = len(graph.data) + sum(map(count_value_bytes, graph.weights.values()))
+        if len(by_size) * num_bytes > MAX_COPIED_BYTES:
+            raise OutOfMemory(f"{graph.name} is too large for another copy of its weights")
+
+        try:
+            row = _make_trial_feed(by_size[1], graph)
+            batch = [tensor.repeat(size, axis=0) for tensor in row.values()]
+            expected = [tensor.repeat(size, axis=0) for tensor in by_size[1].run(None, row)]
+            sized = graph._replace(example=lambda: batch, expected=expected)
+            by_size[size] = open_session(sized, provider)
+        except Exception as exc:  # the errors of ONNX Runtime have no common base
+            log.info("%s: %s takes no batches of %d: %s", graph.name, provider, size, exc)
+            raise OutOfMemory(f"{graph.name} cannot run batches of {size}: {exc}") from exc
+
+    def drop_batch_sizes(self, max_batch: int) -> None:
+        """Close the sessions for larger batches."""
+        with self._changing:
+            self._by_size = {size: one for size, one in self._by_size.items() if size <= max_batch}
+
+    def _count_rows(self, feed: Feed) -> int:
+        """The size of a batch whose rows are independent and have the example's shapes; else 0."""
+        shapes = [tensor.shape for tensor in feed.values()]
+        first = shapes[0][:1] if self._row_shapes else ()
+        is_batch = first and shapes == [(*first, *shape) for shape in self._row_shapes]
+        return first[0] if is_batch else 0
+
+    def _run_padded(self, feed: Feed, num_rows: int) -> list[np.ndarray]:
+        """Compute a batch in the sizes that have a session. Copies of the last row fill it up."""
+        parts = []
+        start = 0
+        while start < num_rows:
+            by_size = self._by_size.copy()
+            size = min((one for one in by_size if one >= num_rows - start), default=max(by_size))
+            rows = np.arange(start, start + size).clip(max=num_rows - 1)
+            padded = {name: tensor[rows] for name, tensor in feed.items()}
+            parts.append(self._run_on(by_size[size], padded))
+            start += size
+        return [np.concatenate(column)[:num_rows] for column in zip(*parts, strict=True)]
+
+    def _run_on(
+        self, session: ort.InferenceSession, feed: Feed, *, frees_memory: bool = False
+    ) -> list[np.ndarray]:
+        current = self.session
         options = _RUN_OPTIONS.get()
         if frees_memory:
             options = _make_free_options() if options is None else options.freeing
@@ -243,11 +313,12 @@ class ProviderSession:
             return session.run(self._outputs, feed, options)
         except Exception as exc:  # noqa: BLE001  # the errors of ONNX Runtime have no common base
             raise_if_cancelled()
-            return self._run_on_next(session, feed, options, exc)
+            return self._run_on_next(current, feed, options, exc)
 
     def _use(self, provider: str, session: ort.InferenceSession) -> None:
         self.session = session
         self.provider = provider
+        self._by_size = {1: session}
         shared = session.shared.values() if isinstance(session, _SharingSession) else ()
         self.shared_bytes = sum(map(count_value_bytes, shared))
         """Size of the weights that the session uses without a copy of its own."""
@@ -339,7 +410,7 @@ def _open_and_compare(
         raise UnusedProvider("it supports no operator of this graph")
 
     feed = _make_trial_feed(session, graph)
-    expected = _open_on_cpu(graph._replace(optimised=None)).run(None, feed)
+    expected = graph.expected or _open_on_cpu(graph._replace(optimised=None)).run(None, feed)
     if not agree(session.run(None, feed), expected, is_exact=has_full_precision(graph.data)):
         raise WrongProvider(f"its results differ from those of the CPU for {graph.name}")
     return session

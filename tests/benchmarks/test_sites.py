@@ -305,3 +305,11 @@ def test_refusals_do_not_hide_how_late_an_overloaded_server_is() -> None:
     site = draw_site(100175)._replace(has_hard_deadlines=False)
     on_time = [play_drlctl(site, seed=seed).compute_on_time_percent() for seed in (6, 7, 8)]
     assert fmean(on_time) > 30
+
+
+@pytest.mark.slow
+def test_a_simulated_gpu_stalls_unless_its_batches_have_fixed_shapes() -> None:
+    site = NAMED_SITES["gpu-batches"]
+    padded = RivalSettings("edge", connection_limit=160, max_batch=16)
+    assert play_rival(site, padded, seed=1).compute_on_time_percent() > 99
+    assert play_rival(site, padded._replace(shapes="any"), seed=1).compute_on_time_percent() < 70

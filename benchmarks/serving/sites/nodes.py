@@ -9,6 +9,7 @@ from __future__ import annotations
 import math
 import random
 from functools import cache, partial
+from itertools import product
 from statistics import fmean
 
 import numpy as np
@@ -34,6 +35,7 @@ from drlctl.runtime.core.device.baselines import decide_baseline
 from drlctl.runtime.core.node_spec import HostedModels
 from drlctl.runtime.core.policy import RequestLimits
 from drlctl.runtime.inference.batch_cost import ON_ACCELERATOR, ON_CPU, measure_batches
+from drlctl.runtime.inference.batching import list_batch_sizes, pad_batch_size
 from drlctl.runtime.inference.speed import SpeedEstimate, Timing
 from drlctl.runtime.messages import ANSWERED, Outcome, Speed, Submit, TensorSpec, Tier
 from drlctl.runtime.node.build import NodeDependencies, build_machine
@@ -158,6 +160,8 @@ class SimulatedHost(VirtualNode):
         effort = ON_CPU if processor.hardware.provider == "cpu" else ON_ACCELERATOR
         time_batch_s = partial(processor.draw_s, manifest.full_reference_s)
         batches = measure_batches(time_batch_s, effort=effort)
+        for variant, size in product(VARIANT_TIMES, list_batch_sizes(batches.max_batch)):
+            processor.warm_up((manifest.model, variant, *manifest.whole_segment, size), size)
         return replace(speed, max_batch=batches.max_batch, fixed_fraction=batches.fixed_fraction)
 
     def _start(self, upstream: str) -> None:
@@ -228,8 +232,13 @@ class SimulatedHost(VirtualNode):
         now_s = self._clock.now_s
         cores = self._processor.hardware.cores
         decode_s = self._find_codec_s(first) * math.ceil(len(rows) / cores)
+        size = len(rows)
+        if size > 1 and self._processor.hardware.provider == "cuda":
+            size = pad_batch_size(size, self._measured[first.model].max_batch)
+        session = (first.model, first.variant, first.start, first.stop, first.exit, size)
+        work_s = self._processor.draw_s(self._sum_reference_s(first), size)
         run = self._running[first.worker] = Computation(
-            left_s=self._processor.draw_s(self._sum_reference_s(first), len(rows)),
+            left_s=work_s + self._processor.plan_s(session, size),
             max_threads=cores if first.is_alone else 1,
             on_done=partial(self._finish, rows, now_s, decode_s),
         )

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import math
 import random
-from collections.abc import Callable
+from collections.abc import Callable, Hashable
 from dataclasses import dataclass
 from statistics import fmean
 
@@ -22,6 +22,11 @@ HEADER_BYTES, WIRE_FACTOR = 100, 1.05
 """What TCP, IP and encryption add to each message."""
 WAN_MBIT, WAN_DELAY_S = 500.0, 0.01
 MAX_USEFUL_THREADS = 8
+NEW_SHAPE_S, CHANGED_SHAPE_S = 0.6, 0.1
+"""What CUDA adds to a session's first run with a batch size, and to each return to an earlier one.
+
+ONNX Runtime plans a convolution anew unless its input has the shape of the last run.
+"""
 
 
 def find_end_s(start_s: float, duration_s: float, slow: Disturbance | None) -> float:
@@ -85,6 +90,8 @@ class Processor:
         self._updated_at_s = 0.0
         self._num_updates = 0
         self._is_frozen = False
+        self._sizes_by_session: dict[Hashable, list[int]] = {}
+        """The batch sizes that each session has run, with the latest at the end."""
         if stall is not None:
             self._clock.at(START_S + stall.start_s, self._toggle_freeze)
             self._clock.at(START_S + stall.end_s, self._toggle_freeze)
@@ -93,6 +100,20 @@ class Processor:
         """The time of a run on one thread of the idle machine."""
         noise = self._rng.lognormvariate(0, self.hardware.noise)
         return noise * self.hardware.compute_s(reference_s, batch_size)
+
+    def warm_up(self, session: Hashable, batch_size: int) -> None:
+        """Run a session once, before the site's time begins."""
+        self._sizes_by_session[session] = [batch_size]
+
+    def plan_s(self, session: Hashable, batch_size: int) -> float:
+        """The time that the next run of a session loses to its shape. Loading has run one row."""
+        sizes = self._sizes_by_session.setdefault(session, [1])
+        if self.hardware.provider != "cuda" or sizes[-1] == batch_size:
+            return 0.0
+
+        others = [size for size in sizes if size != batch_size]
+        self._sizes_by_session[session] = [*others, batch_size]
+        return CHANGED_SHAPE_S if batch_size in sizes else NEW_SHAPE_S
 
     def compute_speedup(self, num_threads: float) -> float:
         return min(num_threads, MAX_USEFUL_THREADS) ** self.hardware.thread_exponent

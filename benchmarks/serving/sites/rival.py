@@ -11,10 +11,11 @@ import itertools
 from collections import Counter, defaultdict, deque
 from collections.abc import Callable, Sequence
 from functools import cache, partial
-from typing import Any, NamedTuple
+from typing import Any, Literal, NamedTuple
 
 from benchmarks.serving.sites.physics import START_S, Computation, SitePhysics
 from benchmarks.serving.sites.spec import VARIANT_TIMES, SiteSpec
+from drlctl.runtime.inference.batching import list_batch_sizes, pad_batch_size
 
 RESPONSE_HEADER_BYTES = 280
 """What each response carries beside its tensor, also a refusal.
@@ -32,6 +33,11 @@ class RivalSettings(NamedTuple):
     """The share of the SLO for which a request may wait for a connection."""
     threads: int = 1
     max_batch: int = 1
+    shapes: Literal["padded", "trimmed", "any"] = "padded"
+    """On a GPU, batches are padded or trimmed to drlctl's sizes, each with a warmed-up session.
+
+    With `any`, one session gets all sizes.
+    """
 
 
 class FixedPlacement:
@@ -100,10 +106,18 @@ class FixedPlacement:
             self._num_running[machine] += 1
             reference_s = time_factor * physics.requests[batch[0]].model.reference_s
             finish = partial(self._finish, machine, batch)
-            work_s = processor.draw_s(reference_s, len(batch))
+            size, plan_s = self._plan_batch(machine, batch)
+            work_s = processor.draw_s(reference_s, size) + plan_s
             run = Computation(work_s, self._settings.threads, finish)
             decode_s = physics.site.decode_s if is_cpu else 0.0
             physics.clock.at(physics.clock.now_s + decode_s, processor.start, run)
+
+    def _plan_batch(self, machine: str, batch: list[int]) -> tuple[int, float]:
+        """The number of rows that are computed, and the time that their shape costs."""
+        processor = self._physics.processors[machine]
+        if processor.hardware.provider == "cuda" and self._settings.shapes != "any":
+            return pad_batch_size(len(batch), self._settings.max_batch), 0.0
+        return len(batch), processor.plan_s(self._physics.requests[batch[0]].model, len(batch))
 
     def _take_batch(self, machine: str) -> list[int]:
         physics = self._physics
@@ -114,10 +128,15 @@ class FixedPlacement:
                 del queue[index]
                 self._send_back(index, 0, self._release)
             elif not batch or physics.requests[index].model == physics.requests[batch[0]].model:
-                del queue[index]
                 batch.append(index)
             if len(batch) == self._settings.max_batch:
                 break
+
+        if batch and self._settings.shapes == "trimmed":
+            sizes = list_batch_sizes(self._settings.max_batch)
+            del batch[max(size for size in sizes if size <= len(batch)) :]
+        for index in batch:
+            del queue[index]
         return batch
 
     def _finish(self, machine: str, batch: list[int]) -> None:
@@ -159,6 +178,7 @@ def tune_rival(site: SiteSpec, seed: int) -> RivalSettings:
         choices: dict[str, Sequence[Any]] = {
             "threads": [count for count in (1, 2, 4, 8) if count <= max_threads],
             "max_batch": (16, 4, 1) if hardware.fixed_fraction else (1,),
+            "shapes": ("padded", "trimmed", "any") if hardware.fixed_fraction else ("padded",),
             "connection_limit": (160, 40, 20, 12, 8, 6, 4, 3, 2, 1),
             "queue_share": (0.4, 0.15, 0.05),
         }

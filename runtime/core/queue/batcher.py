@@ -2,7 +2,8 @@
 
 The job whose turn it is leads the batch. Jobs for the same segment join it in the queue's order, as
 long as none of them misses its deadline, and no other tenant waits more than `max_stretch_s`
-longer.
+longer. An accelerator pads a batch to one of a few sizes. It takes the next smaller size instead if
+that needs less time for each job.
 
 Sources: Crankshaw et al., Clipper, NSDI 2017, section 4.3 (batches as large as the latency bound
 allows, and delayed batching). Shen et al., Nexus, SOSP 2019 (early drop).
@@ -24,7 +25,14 @@ def sum_work_s(batch: Sequence[Waiting]) -> float:
 
     Only its first job pays the fixed part.
     """
-    return batch[0].fixed_s + sum([item.work_s - item.fixed_s for item in batch])
+    rows_s = sum([item.work_s - item.fixed_s for item in batch])
+    return batch[0].fixed_s + rows_s + _estimate_padding_s(batch[0], len(batch))
+
+
+def _estimate_padding_s(lead: Waiting, num_rows: int) -> float:
+    if num_rows < 3:
+        return 0.0
+    return max(0, lead.capacity.count_padding(num_rows)) * (lead.work_s - lead.fixed_s)
 
 
 def gather(waiting: Sequence[Waiting], max_stretch_s: float, end_of: EstimateEnd) -> list[Waiting]:
@@ -39,7 +47,7 @@ def gather(waiting: Sequence[Waiting], max_stretch_s: float, end_of: EstimateEnd
     lead = waiting[0]
     joined = [lead]
     allowed_size = 1
-    work_s = lead.work_s
+    work_s = each_s = lead.work_s
     due_at_s = lead.due_at_s
     stretched_at_s = end_of(work_s) + max_stretch_s
     num_others_waiting = sum(1 for item in waiting if item.tenant != lead.tenant)
@@ -47,7 +55,8 @@ def gather(waiting: Sequence[Waiting], max_stretch_s: float, end_of: EstimateEnd
     for item in waiting[1:]:
         if item.key != lead.key or len(joined) == lead.capacity.max_batch:
             continue
-        end_at_s = end_of(work_s + item.work_s - item.fixed_s)
+        padded_s = work_s + item.work_s - item.fixed_s + _estimate_padding_s(lead, len(joined) + 1)
+        end_at_s = end_of(padded_s)
         if end_at_s > min(due_at_s, item.due_at_s):
             continue
 
@@ -57,8 +66,10 @@ def gather(waiting: Sequence[Waiting], max_stretch_s: float, end_of: EstimateEnd
         if item.tenant != lead.tenant:
             num_others_waiting -= 1
         # A batch that is too long becomes allowed again once all other tenants' jobs are in it.
-        if end_at_s <= stretched_at_s or not num_others_waiting:
+        is_fair = end_at_s <= stretched_at_s or not num_others_waiting
+        if is_fair and (lead.capacity.is_cpu or padded_s / len(joined) <= each_s):
             allowed_size = len(joined)
+            each_s = padded_s / len(joined)
     return joined[:allowed_size]
 
 

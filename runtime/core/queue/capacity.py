@@ -25,7 +25,7 @@ from collections.abc import Mapping, Sequence
 
 from drlctl.runtime.core.admission import SMOOTHING, SlowdownEstimate
 from drlctl.runtime.core.node_spec import HostedModel, HostedModels, NodeSpec
-from drlctl.runtime.inference.batching import estimate_batch_s
+from drlctl.runtime.inference.batching import estimate_batch_s, pad_batch_size
 from drlctl.runtime.inference.providers import BACKEND, CPU
 from drlctl.runtime.messages import Speed
 from drlctl.runtime.messages.telemetry import CapacityReport, limit_slowdown
@@ -122,6 +122,10 @@ class Capacity:
         if self.is_cpu:
             return self.max_workers
         return max(1, round(self.computing_share * self.num_workers) // HEADROOM)
+
+    def count_padding(self, num_rows: int) -> int:
+        """The further rows that a batch computes, because an accelerator has only a few sizes."""
+        return 0 if self.is_cpu else pad_batch_size(num_rows, self.max_batch) - num_rows
 
     def assume(self, speed: Speed) -> None:
         """Take in a speed that the node has measured over a longer time."""

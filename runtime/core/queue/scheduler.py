@@ -212,7 +212,7 @@ class Scheduler:
         )
 
         if capacity.max_batch > 1 and not attempt.is_suspect:
-            item.key = _make_batch_key(request.hosted.manifest, item.job)
+            item.key = _make_batch_key(request.hosted.manifest, item.job, capacity)
             item.fixed_s = emulated_slowdown * capacity.fixed_fraction * stages_s
             if not capacity.is_cpu:  # the idle cores decode the rows in parallel
                 item.fixed_s += decoding_s * (1 - 1 / self._spec.cores)
@@ -550,10 +550,13 @@ def _needs_threads(job: _RunningJob, at_s: float) -> bool:
     )
 
 
-def _make_batch_key(manifest: Manifest, run: Run) -> Segment | None:
+def _make_batch_key(manifest: Manifest, run: Run, capacity: Capacity) -> Segment | None:
     """The key that runs of one batch share; None: the run is computed alone."""
     is_batchable = manifest.any_batch(run.variant, run.start, run.stop, run.exit) and run.scale == 1
     if run.start == run.stop or run.early or not is_batchable:
+        return None
+    # Each batch size takes a copy of the weights there, so only whole networks have them.
+    if not capacity.is_cpu and (run.start, run.stop, run.exit) != manifest.whole_segment:
         return None
     return Segment(
         model=run.model, variant=run.variant, start=run.start, stop=run.stop, exit=run.exit

@@ -23,7 +23,7 @@ from msgspec.structs import replace
 from drlctl.runtime.errors import UnknownModel
 from drlctl.runtime.host.job_thread import JobThread
 from drlctl.runtime.host.limits import return_free_memory
-from drlctl.runtime.inference.batch_cost import BatchCost, measure_engine_batches
+from drlctl.runtime.inference.batch_cost import BatchCost, measure_engine_batches, warm_up_variants
 from drlctl.runtime.inference.engine import Engine
 from drlctl.runtime.inference.sessions import Cancellation
 from drlctl.runtime.inference.speed import SpeedEstimate, Timing, check_speed, measure_speed
@@ -210,9 +210,11 @@ class SpeedMeter:
             name: self._versions.get(name) or _Version(engine) for name, engine in engines.items()
         }
         for name, engine in engines.items():
-            if (setup := (engine.has_fallen_back, engine.variants)) != self._versions[name].setup:
-                self._versions[name] = _Version(engine, self._versions[name].estimate, setup=setup)
-            self._versions[name].engine = engine  # a version may have been dropped and loaded again
+            known = self._versions[name]
+            setup = (engine.has_fallen_back, engine.variants)
+            # A version that was dropped and loaded again has lost its sessions for batches.
+            if setup != known.setup or engine is not known.engine:
+                self._versions[name] = _Version(engine, known.estimate, setup=setup)
 
     def _start_due(
         self, speeds: dict[str, Speed], at_s: float, *, may_repeat: bool, is_needed: bool
@@ -250,7 +252,7 @@ class SpeedMeter:
                 else:
                     version.engine.preload(self._tier)
                     speed = measure_speed(version.engine)
-                    version.batches = self._measure_batches(version.engine, speed)
+                    version.batches = self._measure_batches(version, speed)
                     return_free_memory()
         except UnknownModel as exc:
             log.warning("a part of the model cannot be loaded: %s", exc)
@@ -259,14 +261,21 @@ class SpeedMeter:
             log.debug("%s was not measured: %s", version.engine.manifest.model, exc)
         return _Measurement(version, speed, began_at_s, time.perf_counter())
 
-    def _measure_batches(self, engine: Engine, speed: Speed) -> BatchCost:
+    def _measure_batches(self, version: _Version, speed: Speed) -> BatchCost:
+        engine = version.engine
         variant = engine.manifest.full_variant
+        # Trying a size again would stall an accelerator, which may have begun to serve.
+        if version.batches is not None and not engine.is_on_cpu(variant):
+            return version.batches
         if variant in (*engine.absent, *engine.compact):  # there is no memory to spare
             return BatchCost()
         run_s = speed.slowdown * speed.speedup * engine.manifest.full_reference_s
         if self._max_batch is None and engine.is_on_cpu(variant) and run_s > COMPUTE_BOUND_S:
             return BatchCost()
-        return measure_engine_batches(engine, variant, self._max_batch)
+
+        cost = measure_engine_batches(engine, variant, self._max_batch)
+        warm_up_variants(engine, cost.max_batch)
+        return cost
 
     def _take(self, measurement: _Measurement) -> None:
         version, speed, began_at_s, ended_at_s = measurement

@@ -10,7 +10,8 @@ import onnx
 import onnxruntime as ort
 import pytest
 
-from drlctl.runtime.inference import accelerators, tensorrt_cache
+from drlctl.runtime.inference import accelerators, sessions, tensorrt_cache
+from drlctl.runtime.inference.batch_cost import measure_engine_batches
 from drlctl.runtime.inference.engine import Engine
 from drlctl.runtime.inference.sessions import Graph, open_session
 from drlctl.runtime.models.added.spec import add_spec
@@ -211,3 +212,54 @@ def test_the_least_recently_used_engines_are_evicted(
     monkeypatch.setattr(tensorrt_cache, "MAX_BYTES", first.stat().st_size)
     open_product(WEIGHTS + 2)
     assert (first.exists(), second.exists()) == (True, False)
+
+
+def compute_rows(engine: Engine, num_rows: int) -> None:
+    rows = np.random.default_rng(num_rows).normal(size=(num_rows, 1, 1, 16)).astype(np.float32)
+    outputs = engine.run_batch("fp32", *engine.manifest.whole_segment, list(map(list, rows)))
+    np.testing.assert_allclose(outputs, rows @ WEIGHTS, atol=1e-5)
+
+
+@pytest.mark.parametrize(("max_batch", "runs"), [(6, [1, 1, 1, 1, 3]), (1, [5, 1, 6, 2, 13])])
+def test_no_session_ever_changes_its_shape(
+    gpu: StandInGpu, models: dict[str, Path], max_batch: int, runs: list[int]
+) -> None:
+    engine = Engine(models["float32"], ("cuda",))
+    assert measure_engine_batches(engine, "fp32", max_batch).max_batch == max_batch
+    compute(engine)
+    for num_rows, expected in zip((5, 1, 6, 2, 13), runs, strict=True):
+        before = len(gpu.list_pids("run"))
+        compute_rows(engine, num_rows)
+        assert len(gpu.list_pids("run")) - before == expected
+    assert not gpu.list_pids("reshape")
+
+
+def test_a_clients_own_batch_is_padded_too(gpu: StandInGpu, tmp_path: Path) -> None:
+    file = write(tmp_path, "(float[N,16] x) => (float[N,16] y) { y = MatMul(x, w) }", w=WEIGHTS)
+    folder = build_spec(add_spec(str(file), ModelOptions(variants=("fp32",))), tmp_path)
+    engine = Engine(folder, ("cuda",))
+    measure_engine_batches(engine, "fp32", 4)
+    (output,) = engine.run("fp32", *engine.manifest.whole_segment, [WEIGHTS[:7]])
+    np.testing.assert_allclose(output, WEIGHTS[:7] @ WEIGHTS, atol=1e-5)
+    assert not gpu.list_pids("reshape")
+
+
+def test_batch_sizes_end_where_the_memory_does(
+    gpu: StandInGpu, models: dict[str, Path], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    engine = Engine(models["float32"], ("cuda",))
+    assert measure_engine_batches(engine, "fp32", 2).max_batch == 2
+    gpu.change(load_error="CUDA failure 2: out of memory")
+    assert measure_engine_batches(engine, "fp32", 8).max_batch == 2
+    gpu.change(load_error="")
+    monkeypatch.setattr(sessions, "MAX_COPIED_BYTES", 0)
+    assert measure_engine_batches(engine, "fp32", 8).max_batch == 2
+    assert (compute(engine), engine.fallback) == ("cuda", "")
+
+
+def test_the_cpu_takes_over_a_padded_batch(gpu: StandInGpu, models: dict[str, Path]) -> None:
+    engine = Engine(models["float32"], ("cuda",))
+    measure_engine_batches(engine, "fp32", 4)
+    gpu.change(run_error="CUDA failure 2: out of memory")
+    compute_rows(engine, 7)
+    assert engine.list_providers() == {"fp32": ("cpu",)}

@@ -22,6 +22,8 @@ SETTINGS = {
     "deviation": 0.0,  # relative to the CPU's results
     "is_host_full": False,  # whether the host has almost no free memory
     "load_s": 0.0,
+    "new_shape_s": 0.6,  # for each shape after a session's first, which "load_s" includes
+    "changed_shape_s": 0.1,  # for a return to an earlier shape
     "cpu_s": 0.01,  # so that the GPU is faster
 }
 
@@ -51,6 +53,6 @@ class StandInGpu:
         write_atomically(self._folder / "settings.json", json.dumps(self._settings).encode())
 
     def list_pids(self, event: str) -> list[int]:
-        """The process of each "run", "refuse" or "compile" so far."""
+        """The process of each "run", "refuse", "compile" or "reshape" so far."""
         lines = map(str.split, (self._folder / "events").read_text().splitlines())
         return [int(pid) for name, pid in lines if name == event]

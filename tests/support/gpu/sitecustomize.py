@@ -75,6 +75,7 @@ def create(session: Any, model: Any, options: Any = None, providers: Any = (), *
 
     if session.gpu:
         check_context()
+        session.shapes = []
         if settings["load_error"] and b"probe" not in model:
             raise RuntimeError(settings["load_error"])
         if any(name.startswith("trt_") for name in wanted.get(CUDA, ())):
@@ -84,6 +85,16 @@ def create(session: Any, model: Any, options: Any = None, providers: Any = (), *
         allows_tf32 = TENSORRT in wanted or wanted[CUDA].get("use_tf32") != "0"
         session.uses_tf32 = allows_tf32 and os.environ.get("NVIDIA_TF32_OVERRIDE") != "0"
     create_plainly(session, model, options, [CPU], **rest)
+
+
+def plan_s(session: Any, feed: Any, settings: dict[str, Any]) -> float:
+    """Like a convolution on CUDA, it plans anew unless the shapes are those of the last run."""
+    shapes = [np.shape(each) for each in feed.values()]
+    earlier, session.shapes = session.shapes, [*session.shapes, shapes]
+    if earlier[-1:] in ([], [shapes]):
+        return 0.0
+    record("reshape")
+    return settings["changed_shape_s"] if shapes in earlier else settings["new_shape_s"]
 
 
 def run(session: Any, names: Any, feed: Any, options: Any = None) -> list[np.ndarray]:
@@ -98,6 +109,7 @@ def run(session: Any, names: Any, feed: Any, options: Any = None) -> list[np.nda
         record("refuse")
         raise RuntimeError(settings["run_error"])
     record("run")
+    time.sleep(plan_s(session, feed, settings))
     factor = 1 + settings["deviation"] + TF32_ERROR * session.uses_tf32
     return [each * each.dtype.type(factor) if each.dtype.kind == "f" else each for each in outputs]
 

@@ -9,7 +9,9 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from drlctl.runtime.artifacts.segments import Segment
-from drlctl.runtime.core.queue.batcher import is_holding_back
+from drlctl.runtime.core.queue.batcher import gather, is_holding_back, sum_work_s
+from drlctl.runtime.core.queue.capacity import Capacity
+from drlctl.runtime.core.queue.fair_queue import Waiting
 from drlctl.runtime.inference.batching import BatchingConfig, estimate_batch_s
 from drlctl.runtime.inference.tenancy import TenancyConfig, TenantConfig
 from tests.support.core.parts import make_capacity, make_waiting
@@ -301,3 +303,28 @@ def test_only_a_lone_tenants_lead_is_dropped_for_a_larger_batch(
     for request_id, left_s in enumerate((1.2, 3.1, 3.1)):
         offer(queue, [("a", KEY)], left_s, first_id=request_id)
     assert start(queue)[0] == first
+
+
+@pytest.mark.parametrize(
+    ("num_waiting", "left_s", "size"), [(9, 9.0, 8), (11, 9.0, 11), (11, 3.1, 8), (8, 9.0, 8)]
+)
+def test_an_accelerator_pads_a_batch_only_if_that_pays_and_is_on_time(
+    num_waiting: int, left_s: float, size: int
+) -> None:
+    """Batches of 8 and 12 take 2.4 and 3.2 s."""
+    capacity = Capacity(provider="cuda")
+    capacity.max_batch = 16
+    job = Waiting(
+        job=job_with_id(0),
+        capacity=capacity,
+        work_s=1.0,
+        fixed_s=0.8,
+        key=KEY,
+        tenant="a",
+        offered_at_s=0.0,
+        expires_at_s=left_s,
+        due_at_s=left_s,
+    )
+    batch = gather([job] * num_waiting, 0.0, lambda work_s: work_s)
+    assert len(batch) == size
+    assert sum_work_s(batch) == pytest.approx(2.4 if size == 8 else 3.2)
