@@ -35,6 +35,7 @@ from drlctl.client.submitter import (
     check_options,
     check_version,
 )
+from drlctl.client.text_groups import TextGrouper, join_group
 from drlctl.runtime.artifacts.manifest import Manifest
 from drlctl.runtime.errors import InvalidInput
 from drlctl.runtime.media.images import find_all_images
@@ -106,8 +107,8 @@ class Client:
         Args:
             data: A path, the bytes of a file, a PIL image, a camera's uint8 array of shape
                 (height, width, 3) and any size, the model's input tensor, or a dict of input
-                tensors by name. A model with a tokenizer takes a text, or a dict with `text` and
-                `text_pair`.
+                tensors by name. A model with a tokenizer takes a text, a list of texts, or a dict
+                with `text` and `text_pair`. For a list, see the response's `items`.
             **options: See `RequestOptions`.
 
         Returns:
@@ -137,7 +138,9 @@ class Client:
         in_flight: int = BATCH_IN_FLIGHT,
         **options: Unpack[RequestOptions],
     ) -> list[InferenceResponse]:
-        """Send a request for each item of a batch, and wait for all responses.
+        """Send the items of a batch, and wait for all responses.
+
+        Each item is a request. Only texts share requests, as many as the deadline has room for.
 
         Args:
             batch: A list or other iterable of inputs, an array with an input in each row, or a
@@ -160,15 +163,36 @@ class Client:
             ['7', '7']
         """
         options = check_options(options)
+        grouper = TextGrouper(_iterate_items(batch, in_flight), options, in_flight)
         responses = []
-        under_way: deque[Callable[[], InferenceResponse]] = deque()
+        under_way: deque[Callable[[], list[InferenceResponse]]] = deque()
         with ExitStack() as scope:
-            for data in _iterate_items(batch, in_flight):
-                under_way.append(self._begin(data, options, scope))
+            while grouper.has_more():
+                under_way.append(self._begin_group(grouper, options, scope))
                 if len(under_way) == in_flight:
                     wait_for_oldest = under_way.popleft()
-                    responses.append(wait_for_oldest())
-            return responses + [wait() for wait in under_way]
+                    responses += wait_for_oldest()
+            return responses + [response for wait in under_way for response in wait()]
+
+    def _begin_group(
+        self, grouper: TextGrouper, options: RequestOptions, scope: ExitStack
+    ) -> Callable[[], list[InferenceResponse]]:
+        """Like `_begin`, for the next items of a batch. If a list fails, its texts go alone."""
+        with self.count_refusal():
+            model = self._submitter.model(options).result()
+        group = grouper.take(model.manifest)
+        wait_for_all = None
+        with grouper.tolerate_failure(group):
+            wait_for_all = self._begin(join_group(group), options, scope)
+
+        def wait() -> list[InferenceResponse]:
+            if wait_for_all is not None:
+                with grouper.tolerate_failure(group):
+                    return grouper.split(group, wait_for_all())
+            grouper.give_up()
+            return [self.infer(data, **options) for data in group]
+
+        return wait
 
     def _begin(
         self, data: Data, options: RequestOptions, scope: ExitStack
@@ -387,7 +411,7 @@ class AsyncClient:
         in_flight: int = BATCH_IN_FLIGHT,
         **options: Unpack[RequestOptions],
     ) -> list[InferenceResponse]:
-        """Send a request for each item of a batch, like `Client.infer_batch`.
+        """Send the items of a batch, like `Client.infer_batch`.
 
         Args:
             batch: An iterable of inputs, an array with an input in each row, or a folder of images.
@@ -409,15 +433,36 @@ class AsyncClient:
             ['7', '7']
         """
         options = check_options(options)
+        grouper = TextGrouper(_iterate_items(batch, in_flight), options, in_flight)
         responses = []
-        under_way: deque[Callable[[], Awaitable[InferenceResponse]]] = deque()
+        under_way: deque[Callable[[], Awaitable[list[InferenceResponse]]]] = deque()
         with ExitStack() as scope:
-            for data in _iterate_items(batch, in_flight):
-                under_way.append(await self._begin(data, options, scope))
+            while grouper.has_more():
+                under_way.append(await self._begin_group(grouper, options, scope))
                 if len(under_way) == in_flight:
                     wait_for_oldest = under_way.popleft()
-                    responses.append(await wait_for_oldest())
-            return responses + [await wait() for wait in under_way]
+                    responses += await wait_for_oldest()
+            return responses + [response for wait in under_way for response in await wait()]
+
+    async def _begin_group(
+        self, grouper: TextGrouper, options: RequestOptions, scope: ExitStack
+    ) -> Callable[[], Awaitable[list[InferenceResponse]]]:
+        """Like `_begin`, for the next items of a batch. If a list fails, its texts go alone."""
+        with self._submitter.count_refusal():
+            model = await self._fetch_model(options)
+        group = grouper.take(model.manifest)
+        wait_for_all = None
+        with grouper.tolerate_failure(group):
+            wait_for_all = await self._begin(join_group(group), options, scope)
+
+        async def wait() -> list[InferenceResponse]:
+            if wait_for_all is not None:
+                with grouper.tolerate_failure(group):
+                    return grouper.split(group, await wait_for_all())
+            grouper.give_up()
+            return [await self.infer(data, **options) for data in group]
+
+        return wait
 
     async def _begin(
         self, data: Data, options: RequestOptions, scope: ExitStack

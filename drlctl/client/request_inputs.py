@@ -16,7 +16,14 @@ from PIL import Image
 from drlctl.client.images import load_drawing
 from drlctl.runtime.artifacts.manifest import Manifest
 from drlctl.runtime.artifacts.tensor_types import TEXT, TensorType, to_message
-from drlctl.runtime.artifacts.text_input import TEXT_FIELDS, Tokens, decode_text, tokenize
+from drlctl.runtime.artifacts.text_input import (
+    TEXT_FIELDS,
+    TextInput,
+    Tokens,
+    decode_text,
+    tokenize,
+)
+from drlctl.runtime.artifacts.text_list import MAX_TEXTS, join_rows
 from drlctl.runtime.errors import InvalidDataset, InvalidInput, InvalidTensor
 from drlctl.runtime.media.images import (
     MAX_PIXELS,
@@ -54,6 +61,8 @@ Data = (
 
 DRAWINGS = "digits"
 """The data set whose models expect drawings prepared by `load_drawing`."""
+MAX_LIST_CHARS = 1_000_000
+"""The characters of all texts in a list. Their tokens then fit into one message."""
 QUICK_JPEG_BYTES = 1 << 18
 QUICK_TENSOR_BYTES = 1 << 20
 
@@ -71,7 +80,9 @@ class RequestInput(msgspec.Struct, frozen=True):
     notes: tuple[str, ...] = ()
     """The parts of the data that the model does not get."""
     is_text: bool = False
-    """Whether the tensors are the tokens of a plain text."""
+    """Whether the tensors are the tokens of plain text."""
+    items: tuple[RequestInput, ...] = ()
+    """For a list of texts, the input of each."""
     coded: CodedFrame | None = None
     """The packets from which a server can rebuild the tensors, for a frame of a video."""
 
@@ -96,8 +107,8 @@ def to_input(
     """
     if isinstance(data, VideoFrame):
         return _from_video(data, manifest, ink=ink)
-    if manifest.text is not None and (texts := _find_texts(data)):
-        return _from_tokens(tokenize(manifest.text, texts, manifest.own_inputs))
+    if manifest.text is not None and (fields := _find_texts(data)):
+        return _from_texts(fields, manifest.text, manifest.own_inputs)
 
     is_drawing = takes_drawing(manifest, ink=ink)
     # For a model whose only input is text, a str is that text. For all others it is a path.
@@ -168,8 +179,8 @@ def takes_drawing(manifest: Manifest, *, ink: bool | None) -> bool:
 # ---------------------------------------------------------------- texts
 
 
-def _find_texts(data: Data) -> list[str]:
-    """The text or pair of texts for a model with a tokenizer; empty if the data are tokens."""
+def _find_texts(data: Data) -> list[str | list[str]]:
+    """The `text` and perhaps the `text_pair` in the data; empty if the data are tokens."""
     if isinstance(data, os.PathLike) and not is_array_file(Path(data)):
         return [_read_text_file(Path(data))]
     if isinstance(data, bytes | bytearray | memoryview):
@@ -180,18 +191,70 @@ def _find_texts(data: Data) -> list[str]:
         return []
 
     named = data if isinstance(data, Mapping) else {TEXT_FIELDS[0]: data}
-    arrays = {name: _as_array(value) for name, value in named.items()}
-    if not any(array.dtype.kind in "OU" for array in arrays.values()):
+    found = {name: _read_field(value) for name, value in named.items()}
+    if all(field is None for field in found.values()):
         return []
-    fields = TEXT_FIELDS[: len(arrays)]
-    if arrays.keys() != set(fields) or not all(
-        array.size == 1 and array.dtype.kind in "OU" for array in arrays.values()
-    ):
+
+    fields = [field for name in TEXT_FIELDS[: len(found)] if (field := found.get(name)) is not None]
+    if len(fields) != len(found):
         raise InvalidTensor(
-            'a request has one text, or a pair like {"text": QUERY, "text_pair": PASSAGE}; send'
-            " several as several requests"
+            'expected a text, a list of texts, or pairs like {"text": QUERY, "text_pair":'
+            f" PASSAGES}}; got {', '.join(map(str, found))}"
         )
-    return [arrays[name].item() for name in fields]
+    return fields
+
+
+def _read_field(value: object) -> str | list[str] | None:
+    """The text or the texts in a value; None if it has numbers. Raises InvalidTensor."""
+    if isinstance(value, str):
+        return value
+    # In an array, each text would take as much memory as the longest.
+    if isinstance(value, list | tuple) and any(isinstance(each, str) for each in value):
+        if not all(isinstance(each, str) for each in value):
+            raise InvalidTensor("a list of texts must have only texts")
+        return list(value)
+    if isinstance(value, list | tuple) and not value:
+        return []
+
+    array = _as_array(value)
+    if array.dtype.kind not in "OU":
+        return None
+    if array.shape[1:] not in ((), (1,)):
+        raise InvalidTensor(
+            f"texts must have the shape [N] or [N, 1], got {list(array.shape)}; give the second"
+            " texts of pairs as `text_pair`"
+        )
+    texts: list[str] = array.ravel().tolist()
+    return texts if array.ndim else texts[0]
+
+
+def _from_texts(
+    fields: Sequence[str | list[str]], spec: TextInput, types: Sequence[TensorType]
+) -> RequestInput:
+    """The input for a text or a pair, or for a list. One text is paired with each of a list."""
+    columns = [[field] if isinstance(field, str) else field for field in fields]
+    count = max(map(len, columns))
+    if not 0 < count <= MAX_TEXTS or any(len(column) not in (1, count) for column in columns):
+        raise InvalidTensor(
+            f"a list has 1 to {MAX_TEXTS} texts, and `text_pair` as many as `text`; got"
+            f" {' and '.join(str(len(column)) for column in columns)}. `infer_batch` takes more"
+        )
+
+    samples = list(zip(*(column * (count // len(column)) for column in columns), strict=True))
+    num_chars = sum(len(text) for sample in samples for text in sample)
+    if count > 1 and num_chars > MAX_LIST_CHARS:
+        raise InvalidTensor(
+            f"a list of texts has at most {MAX_LIST_CHARS} characters, got {num_chars}; split it"
+        )
+
+    items = tuple(_from_tokens(tokenize(spec, sample, types)) for sample in samples)
+    if all(isinstance(field, str) for field in fields):
+        return items[0]
+    if count == 1:
+        return msgspec.structs.replace(items[0], items=items)
+    notes = [f"item {index}: {note}" for index, item in enumerate(items) for note in item.notes]
+    tensors = join_rows([item.tensors for item in items])
+    return RequestInput(tensors, notes=tuple(notes), is_text=True, items=items)
 
 
 def _read_text_file(path: Path) -> str:

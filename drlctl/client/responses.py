@@ -125,6 +125,11 @@ class InferenceResponse(msgspec.Struct, frozen=True, kw_only=True, eq=False):
 
     The status is `late` if the response has missed the site's SLO.
     """
+    items: tuple[InferenceResponse, ...] = ()
+    """For a list of texts, the response to each, as if it had been sent alone.
+
+    `tensors` then has a row for each text, with zeros where a text has fewer tokens than others.
+    """
 
     if not TYPE_CHECKING:  # type checkers would accept any attribute
 

@@ -17,6 +17,7 @@ import weakref
 from collections.abc import Callable, Iterator
 from concurrent.futures import Future
 from contextlib import contextmanager, suppress
+from functools import partial
 from pathlib import Path
 from typing import TypedDict
 
@@ -27,6 +28,7 @@ from msgspec.structs import replace
 from drlctl.client.inference import get_served_model, parse_decision
 from drlctl.client.request_inputs import Data, RequestInput, to_input
 from drlctl.client.responses import InferenceResponse, read_response
+from drlctl.client.text_responses import read_list_response
 from drlctl.runtime.artifacts.fetch import fetch_manifest
 from drlctl.runtime.artifacts.manifest import Manifest
 from drlctl.runtime.artifacts.source import HASH_PREFIX
@@ -164,14 +166,16 @@ class PreparedRequest(msgspec.Struct, frozen=True):
 
     def read(self, reply: Reply) -> InferenceResponse:
         """The response in the device's reply. Raises as `read_response`."""
-        return read_response(
-            *reply,
-            self.model.manifest,
-            self.input,
+        manifest, omitted = self.model.manifest, self.submit.omitted
+        read = partial(
+            read_response,
             emulated=self.model.emulated,
             has_objects=self.submit.wants_objects,
-            omitted=self.submit.omitted,
+            omitted=omitted,
         )
+        if self.input.items:
+            return read_list_response(read, reply, manifest, self.input, omitted)
+        return read(*reply, manifest, self.input)
 
 
 def check_options(options: RequestOptions) -> RequestOptions:
@@ -226,6 +230,7 @@ def prepare_request(
     if sent.is_text and not wants_tensors:
         wanted = [manifest.output_names[index] for index in manifest.reading.outputs]
     omitted = _list_omitted(manifest, wanted) if wanted else ()
+    is_list = len(sent.items) > 1  # caches and lossy techniques are calibrated on single texts
     grace_s = 0.0 if options.get("deadline_s") else max(0.0, model.timeout_s - model.deadline_s)
     try:
         submit = Submit(
@@ -239,8 +244,8 @@ def prepare_request(
             stream=options.get("stream", ""),
             frame_at_s=options.get("frame_at_s"),
             num_carried=options.get("num_carried"),
-            exact=options.get("exact", False),
-            fresh=options.get("fresh", False),
+            exact=options.get("exact", False) or (is_list and decision is None),
+            fresh=options.get("fresh", False) or is_list,
             max_similarity=options.get("max_similarity", 1.0),
             with_output=True,
             wants_objects="all" if options.get("duplicates") else wants_objects,

@@ -223,12 +223,12 @@ class _JsonKeys(msgspec.Struct, frozen=True):
 
 
 class _Texts(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    text: str
-    text_pair: str | None = None
+    text: str | list[str]
+    text_pair: str | list[str] | None = None
 
 
-def read_plain_texts(body: bytearray) -> dict[str, str] | None:
-    """The texts in JSON like {"text": ..., "text_pair": ...}.
+def read_plain_texts(body: bytearray) -> dict[str, str | list[str]] | None:
+    """The texts or lists of texts in JSON like {"text": ..., "text_pair": ...}.
 
     The result is None if it has the protocol's `inputs`.
     Raises InvalidInput.

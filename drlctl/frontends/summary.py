@@ -11,8 +11,12 @@ from drlctl.runtime.artifacts.reading import BOXES, CLASS, LABELS
 def report_findings(response: InferenceResponse, manifest: Manifest) -> dict[str, object]:
     """What the model has found: classes or objects, or else its outputs and the image's placement.
 
-    The `notes` name the parts of the input that the model did not get.
+    The `notes` name the parts of the input that the model did not get. A list of texts has all
+    that for each text, in `items`.
     """
+    if response.items:
+        return {"items": [report_findings(item, manifest) for item in response.items]}
+
     if manifest.prediction_type in (CLASS, LABELS, BOXES):
         outputs: dict[str, object] = {}
     else:

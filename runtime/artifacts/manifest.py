@@ -28,6 +28,7 @@ from drlctl.runtime.artifacts.losses import Allowance, Evidence
 from drlctl.runtime.artifacts.reading import Reading
 from drlctl.runtime.artifacts.tensor_types import TensorType
 from drlctl.runtime.artifacts.text_input import TextInput
+from drlctl.runtime.artifacts.text_list import has_list_form
 from drlctl.runtime.artifacts.version import NOT_IN_VERSION, compute_version
 from drlctl.runtime.errors import (
     InvalidDecision,
@@ -380,6 +381,8 @@ class Manifest(msgspec.Struct, frozen=True, kw_only=True, dict=True):
             and [spec.dtype for spec in specs] == [spec.dtype for spec in expected]
         ):
             return  # ONNX Runtime checks the shapes
+        if self.is_text_list(variant, cut, specs):
+            return  # the worker checks each text
 
         want = format_specs(expected)
         if cut == 0 and self.own_inputs:
@@ -397,6 +400,12 @@ class Manifest(msgspec.Struct, frozen=True, kw_only=True, dict=True):
         return 0 < len(specs) == len(self.own_inputs) and all(
             map(TensorType.accepts, self.own_inputs, specs)
         )
+
+    def is_text_list(
+        self, variant: str, cut: int, tensors: Sequence[TensorSpec | np.ndarray]
+    ) -> bool:
+        """Whether the tensors at a cut are those of several texts (text_list.py)."""
+        return self.text is not None and has_list_form(tensors, self.variants[variant].cuts[cut])
 
     def is_file(self, specs: Sequence[TensorSpec]) -> bool:
         """Whether the tensors of a request are an image file, uint8 [number of bytes]."""

@@ -17,6 +17,7 @@ import numpy as np
 from drlctl.runtime.artifacts.manifest import Manifest
 from drlctl.runtime.artifacts.reading import BOXES, CLASS, LABELS, TENSORS
 from drlctl.runtime.artifacts.tensor_types import TEXT
+from drlctl.runtime.artifacts.text_list import has_list_form
 from drlctl.runtime.messages.common import OmittedOutputs
 
 
@@ -100,6 +101,8 @@ def _fits(
         return False
     info = manifest.variants[variant]
     expected = info.outputs[exit]
+    if manifest.text is not None and has_list_form(outputs, expected):
+        return True
     for index, (tensor, spec) in enumerate(zip(outputs, expected, strict=False)):
         has_shape = info.varying or tensor.shape == spec.shape or index in omitted
         if tensor.dtype != spec.dtype or not has_shape:

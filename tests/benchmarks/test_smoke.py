@@ -73,6 +73,7 @@ ONLY_STARTED = (
     "round_overhead",
     "shops",
     "site_changes",
+    "text_batches",
 )
 """These need downloads, other makers' programs or root, and take minutes at any size."""
 OTHER_PROGRAMS = (

@@ -361,6 +361,8 @@ def _summarise(request: DeviceRequest, outputs: Payload) -> _Summary | None:
     Of a batch, one example is compared.
     """
     manifest = request.hosted.manifest
+    if manifest.is_text_list(manifest.full_variant, 0, request.payload.specs):
+        return None
     kind = (
         KINDS[manifest.prediction_type] if request.wants_objects else make_prediction_kind(manifest)
     )

@@ -39,6 +39,7 @@ from drlctl.runtime.inference.engine import Engine
 from drlctl.runtime.inference.predictions import is_prediction, omit_outputs
 from drlctl.runtime.inference.sessions import raise_if_cancelled, wait_unless_cancelled
 from drlctl.runtime.inference.speed import Timing
+from drlctl.runtime.inference.text_batches import run_texts
 from drlctl.runtime.messages import Status, extract_client
 from drlctl.runtime.node.workers.channel import Done
 from drlctl.runtime.node.workers.speed_meter import SpeedMeter
@@ -375,6 +376,9 @@ def _run_on(
             engine.manifest.sum_reference_s(*segment), fixed_fraction, len(inputs)
         )
         return _Ran(engine.run_batch(*segment, inputs), job.exit, reference_s)
+    if engine.manifest.is_text_list(job.variant, job.start, inputs[0]):
+        outputs = run_texts(engine, segment, inputs[0])
+        return _Ran([outputs], job.exit, engine.manifest.sum_reference_s(*segment))
     response = run_segment(engine, *segment, early=job.early, tensors=inputs[0])
     return _Ran([response.tensors], response.exit, response.reference_s)
 

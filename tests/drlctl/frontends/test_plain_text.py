@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import json
 import zlib
 from collections.abc import Iterator
@@ -13,11 +14,13 @@ import pytest
 from hypothesis import given, strategies
 from tokenizers import Tokenizer, models, pre_tokenizers, processors
 
+from drlctl import AsyncClient, Client
 from drlctl.client.request_inputs import to_input
 from drlctl.runtime.artifacts import text_input
+from drlctl.runtime.artifacts.manifest import Manifest
 from drlctl.runtime.artifacts.tensor_types import TensorType
 from drlctl.runtime.artifacts.text_input import TOKEN_INPUTS, TextInput, tokenize
-from drlctl.runtime.errors import InvalidDataset, InvalidModel
+from drlctl.runtime.errors import InvalidDataset, InvalidModel, InvalidTensor
 from drlctl.runtime.host import limits
 from drlctl.runtime.inference.engine import Engine
 from drlctl.runtime.models.added import hub
@@ -25,6 +28,7 @@ from drlctl.runtime.models.added.spec import add_spec
 from drlctl.runtime.models.build import build_spec
 from drlctl.runtime.models.spec.options import ModelOptions
 from drlctl.runtime.node.config import NodeConfig
+from drlctl.runtime.node.process import NodeLoop
 from tests.support.live.http_device import call_api, serving_http
 from tests.support.models.onnx_files import arrays, write
 from tests.support.models.texts import declare_pooling
@@ -82,8 +86,8 @@ def test_a_broken_tokenizer_is_a_typed_error(content: bytes) -> None:
 
 
 @pytest.fixture(scope="module")
-def frontend(tmp_path_factory: pytest.TempPathFactory) -> Iterator[str]:
-    """Serves an embedder that returns the mean of the tokens' ids, and the mean of their types."""
+def embedder(tmp_path_factory: pytest.TempPathFactory) -> Path:
+    """An embedder that returns the mean of the tokens' ids, and the mean of their types."""
     folder = tmp_path_factory.mktemp("text")
     declare_pooling(folder, {"pooling_mode": "mean"})
     make_tokenizer().save(str(folder / "tokenizer.json"))
@@ -97,14 +101,21 @@ def frontend(tmp_path_factory: pytest.TempPathFactory) -> Iterator[str]:
         words=np.float32([[index, 0] for index in range(6)]),
         segments=np.float32([[0, 0], [0, 1]]),
     )
-    built = build_spec(
+    return build_spec(
         add_spec(str(file), ModelOptions(samples=str(folder / "samples.txt"))), folder
     )
-    with serving_http(NodeConfig(name="device", tier="device", model_dirs=(str(built),))) as (
-        place,
-        _,
-    ):
-        yield place
+
+
+@pytest.fixture(scope="module")
+def device(embedder: Path) -> Iterator[tuple[str, NodeLoop]]:
+    config = NodeConfig(name="device", tier="device", model_dirs=(str(embedder),))
+    with serving_http(config) as running:
+        yield running
+
+
+@pytest.fixture
+def frontend(device: tuple[str, NodeLoop]) -> str:
+    return device[0]
 
 
 @pytest.mark.live
@@ -129,11 +140,78 @@ def test_http_takes_a_text_or_a_pair_and_returns_only_the_embedding(frontend: st
         b"\xff\xd8\xff",
         b"a" * 100_001,
         b"{",
-        {"text": ["red"]},
+        {"text": []},
+        {"text": ["red", 1]},
+        {"text": ["red"] * 1025},
+        {"text": ["red " * 1000] * 300},
+        {"text": ["red"] * 2, "text_pair": ["red"] * 3},
+        {"inputs": [text | {"shape": [1, 2], "data": ["red", "red"]}]},
         {"text": "red", "pair": "red"},
         b'{"text": "\\ud800"}',
     ):
         assert call_api(frontend, "/v2/models/net/infer", broken)[0] == 400
+
+
+@pytest.mark.live
+def test_http_takes_a_list_of_texts(frontend: str) -> None:
+    path = "/v2/models/net/infer"
+    texts = ["red", "green " * 9, "green", ""]
+    alone = [call_api(frontend, path, {"text": text})[1] for text in texts]
+    for count in (1, 4):
+        items = call_api(frontend, path, {"text": texts[:count]})[1]["items"]
+        assert [(item["outputs"], item["notes"]) for item in items] == [
+            (reply["outputs"], reply["notes"]) for reply in alone[:count]
+        ]
+
+    pairs = call_api(frontend, path, {"text": "red", "text_pair": ["green", "red red"]})[1]
+    types = [item["outputs"][0]["data"][1] for item in pairs["items"]]
+    assert types == pytest.approx([2 / 5, 3 / 6])
+
+    given = {"name": "text", "shape": [2, 1], "datatype": "BYTES", "data": ["red", ""]}
+    tokens, means = call_api(frontend, path, {"inputs": [given]})[1]["outputs"]
+    assert (means["shape"], means["data"]) == ([2, 2], [3, 0, 2.5, 0])
+    assert (tokens["shape"], tokens["data"][::2]) == ([2, 3, 2], [2, 4, 3, 2, 3, 0])
+
+
+@pytest.mark.live
+@pytest.mark.parametrize("is_async", [False, True])
+def test_a_batch_of_texts_shares_requests(device: tuple[str, NodeLoop], *, is_async: bool) -> None:
+    _, node = device
+    batch: list[Any] = ["red " * (index % 5) + "green" * (index % 2) for index in range(40)]
+    batch += [{"text": "red", "text_pair": text} for text in batch[:9]] + [b"green", "red"]
+
+    async def infer_async(items: list[Any]) -> Any:
+        async with AsyncClient(node.address) as client:
+            return await client.infer_batch(items, deadline_s=60, tensors=True)
+
+    with Client(node.address) as client:
+
+        def infer_batch(items: list[Any]) -> Any:
+            if is_async:
+                return asyncio.run(infer_async(items))
+            return client.infer_batch(items, deadline_s=60, tensors=True)
+
+        before = node.machine.node.counters["requests"]
+        responses = infer_batch(batch)
+        assert node.machine.node.counters["requests"] - before < len(batch) / 2
+        for data, response in zip(batch, responses, strict=True):
+            alone = client.infer(data, tensors=True, deadline_s=60)
+            np.testing.assert_equal(response.tensors, alone.tensors)
+            assert response.notes == alone.notes
+
+        with pytest.raises(InvalidTensor, match="valid Unicode"):
+            infer_batch([*batch[:20], "\ud800", "red"])
+
+
+@pytest.mark.live
+def test_texts_go_alone_if_the_device_refuses_lists(
+    device: tuple[str, NodeLoop], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(Manifest, "is_text_list", lambda *_: False)
+    with Client(device[1].address) as client:
+        responses = client.infer_batch(["red", "green"] * 6, deadline_s=60)
+    means = [each.tensors["sentence_embedding"][0, 0] for each in responses]
+    assert means == pytest.approx([3, 10 / 3] * 6)
 
 
 @pytest.mark.live

@@ -1,0 +1,66 @@
+"""A list of texts gives each text's own outputs, whatever the network does with padding."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import numpy as np
+import pytest
+from tokenizers import Tokenizer, models, pre_tokenizers
+
+from drlctl.client.request_inputs import to_input
+from drlctl.runtime.artifacts.text_list import join_rows, split_rows
+from drlctl.runtime.errors import InvalidTensor
+from drlctl.runtime.inference.engine import Engine
+from drlctl.runtime.inference.text_batches import run_texts
+from drlctl.runtime.models.added.spec import add_spec
+from drlctl.runtime.models.build import build_spec
+from drlctl.runtime.models.spec.options import ModelOptions
+from tests.support.models.onnx_files import write
+
+TEXTS = ["a b", "b", "b b", "a a b a", "a", "b a"]
+POOLED = "x = Gather(words, input_ids) m = ReduceMean<axes=[1], keepdims=0>(x) h = MatMul(m, w)"
+NETWORKS = {
+    "without a mask": ("N", f"{POOLED} r = Relu(h) y = MatMul(r, v)"),
+    "with one row": ("1", f"{POOLED} r = Relu(h) y = MatMul(r, v)"),
+    "mixing its rows": ("N", f"{POOLED} top = ReduceMax(h) r = Sub(h, top) y = MatMul(r, v)"),
+}
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("network", NETWORKS)
+def test_each_text_gets_its_own_outputs_at_every_cut(network: str, tmp_path: Path) -> None:
+    tokenizer = Tokenizer(models.WordLevel({"?": 0, "a": 1, "b": 2}, "?"))
+    tokenizer.pre_tokenizer = pre_tokenizers.Whitespace()
+    tokenizer.save(str(tmp_path / "tokenizer.json"))
+    rows, body = NETWORKS[network]
+    words, w, v = np.random.default_rng(0).standard_normal((3, 3, 3), np.float32)
+    text = f"(int64[{rows},T] input_ids) => (float[{rows},3] y) {{ {body} }}"
+    file = write(tmp_path, text, words=words, w=w, v=v)
+    options = ModelOptions(variants=("fp32",))
+    engine = Engine(build_spec(add_spec(str(file), options), tmp_path))
+    manifest = engine.manifest
+    _, end, exit = manifest.whole_segment
+    alone = [engine.run("fp32", 0, end, exit, to_input(text, manifest).tensors) for text in TEXTS]
+
+    assert end > 1
+    for cut in range(end):
+        tensors = to_input(TEXTS, manifest).tensors
+        if cut:
+            tensors = run_texts(engine, ("fp32", 0, cut, None), tensors)
+        assert manifest.is_text_list("fp32", cut, tensors)
+        outputs = run_texts(engine, ("fp32", cut, end, exit), tensors)
+        np.testing.assert_allclose(split_rows(outputs), alone, atol=1e-6)
+
+
+def test_rows_of_any_rank_survive() -> None:
+    rows = [[np.array(7), np.ones((1, length, 2)), np.arange(length)] for length in (3, 0, 1)]
+    for found, row in zip(split_rows(join_rows(rows)), rows, strict=True):
+        for tensor, expected in zip(found, row, strict=True):
+            np.testing.assert_array_equal(tensor, expected, strict=True)
+
+
+@pytest.mark.parametrize("shape", [(1, 2, 1, 1), (1, 9, 1, 1), (0, *[2**31 - 1] * 3)])
+def test_a_layout_that_does_not_fit_is_refused(shape: tuple[int, ...]) -> None:
+    with pytest.raises(InvalidTensor, match="layout"):
+        split_rows([np.arange(4), np.int32([[(1, 4, 1, 1)], [shape]])])
