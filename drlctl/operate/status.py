@@ -12,7 +12,7 @@ import msgspec
 from msgspec.structs import replace
 
 from drlctl.console.output import ProgressLine
-from drlctl.frontends.cameras.reports import CamerasReport
+from drlctl.frontends.cameras.reports import CamerasStates
 from drlctl.monitoring.health import blame, group_problems, judge_node
 from drlctl.monitoring.route_map import build_route_map
 from drlctl.runtime.errors import MalformedMessage, OtherVersion
@@ -70,8 +70,8 @@ class SystemStatus(msgspec.Struct, frozen=True, kw_only=True):
     goals: tuple[GoalSummary, ...] = ()
     verdicts: tuple[VerdictSummary, ...] = ()
     """For each model, whether the worst device can meet the SLO."""
-    cameras: tuple[CamerasReport, ...] = ()
-    """One for each `drlctl cameras` on this host. Its counts are those at its last change."""
+    cameras: tuple[CamerasStates, ...] = ()
+    """One for each `drlctl cameras` on this host."""
 
     def describe_verdicts(self) -> list[str]:
         """The lines of all SLO verdicts, and one that says if devices have given none."""

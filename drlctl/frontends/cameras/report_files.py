@@ -15,7 +15,7 @@ from pathlib import Path
 
 import msgspec
 
-from drlctl.frontends.cameras.reports import CamerasReport
+from drlctl.frontends.cameras.reports import CamerasStates
 from drlctl.runtime.errors import InvalidConfig
 from drlctl.runtime.storage.files import get_log_dir, hold_lock, write_json
 
@@ -28,7 +28,7 @@ def get_reports_dir() -> Path:
 
 
 @contextmanager
-def keep_report_file(config_path: Path) -> Iterator[Callable[[CamerasReport], None]]:
+def keep_report_file(config_path: Path) -> Iterator[Callable[[CamerasStates], None]]:
     """A function that replaces the report of this configuration. The block's end deletes it.
 
     Raises InvalidConfig if another process runs the configuration. A bad disk stops no camera.
@@ -37,7 +37,7 @@ def keep_report_file(config_path: Path) -> Iterator[Callable[[CamerasReport], No
     file = get_reports_dir() / f"{name}.json"
     lock = file.with_suffix(".lock")
 
-    def write(report: CamerasReport) -> None:
+    def write(report: CamerasStates) -> None:
         try:
             write_json(file, report)
         except OSError as exc:
@@ -63,13 +63,13 @@ def keep_report_file(config_path: Path) -> Iterator[Callable[[CamerasReport], No
                 lock.unlink()
 
 
-def read_running_reports() -> list[CamerasReport]:
-    """The reports of this user's processes."""
+def read_running_reports() -> list[CamerasStates]:
+    """The reports of this user's processes, without their counts, which would be out of date."""
     reports = []
     for file in sorted(get_reports_dir().glob("*.json")):
         with suppress(OSError, msgspec.DecodeError):  # its process has just ended, or is newer
             if _is_locked(file.with_suffix(".lock")):
-                reports.append(msgspec.json.decode(file.read_bytes(), type=CamerasReport))
+                reports.append(msgspec.json.decode(file.read_bytes(), type=CamerasStates))
     return reports
 
 

@@ -49,11 +49,11 @@ class ReceiverReport(PartReport, frozen=True, kw_only=True):
     dropped: int
 
 
-class CamerasReport(msgspec.Struct, frozen=True, kw_only=True):
-    """All parts of one `drlctl cameras`."""
+class CamerasStates(msgspec.Struct, frozen=True, kw_only=True):
+    """The states of all parts of one `drlctl cameras`."""
 
-    cameras: tuple[CameraReport, ...]
-    receivers: tuple[ReceiverReport, ...]
+    cameras: tuple[PartReport, ...]
+    receivers: tuple[PartReport, ...]
     live_view: str = ""
     """The URL of its page; empty if it has none."""
 
@@ -73,6 +73,23 @@ class CamerasReport(msgspec.Struct, frozen=True, kw_only=True):
             if part.has_problem
         ]
 
+    def summarise(self) -> str:
+        """One line about the cameras and receivers that work."""
+        counts = [
+            f"{sum(part.state == 'ok' for part in parts)} of {len(parts)} {kind}"
+            for kind, parts in (("cameras", self.cameras), ("receivers", self.receivers))
+            if parts
+        ]
+        view = f" Live view: {self.live_view}" if self.live_view else ""
+        return f"{' and '.join(counts)} work.{view}"
+
+
+class CamerasReport(CamerasStates, frozen=True, kw_only=True):
+    """The states with their counts."""
+
+    cameras: tuple[CameraReport, ...]
+    receivers: tuple[ReceiverReport, ...]
+
     def describe_totals(self) -> list[str]:
         """A line with the counts of each part."""
         return [
@@ -85,16 +102,6 @@ class CamerasReport(msgspec.Struct, frozen=True, kw_only=True):
                 for each in self.receivers
             ),
         ]
-
-    def summarise(self) -> str:
-        """One line about the cameras and receivers that work."""
-        counts = [
-            f"{sum(part.state == 'ok' for part in parts)} of {len(parts)} {kind}"
-            for kind, parts in (("cameras", self.cameras), ("receivers", self.receivers))
-            if parts
-        ]
-        view = f" Live view: {self.live_view}" if self.live_view else ""
-        return f"{' and '.join(counts)} work.{view}"
 
 
 class StateKeeper:
