@@ -103,6 +103,9 @@ class RawState:
         video: [2, VIDEO_ROW, N] the bytes and then the seconds of `Observation.video`, and 0 for a
             codec that is not offered. None if none is.
         frame_gap_s: [N] the values of `Observation.frame_gap_s`. None if `video` is.
+        reserve: [2, N] the values of `Observation.reserve_s` and `spare_s`. None if no request is
+            insured.
+        is_late: [N] 1 for the requests that can no longer meet their SLO. None if all can.
     """
 
     __slots__ = (
@@ -110,6 +113,7 @@ class RawState:
         "file_bytes",
         "frame_gap_s",
         "input_scale",
+        "is_late",
         "job",
         "machines",
         "matrix",
@@ -117,6 +121,7 @@ class RawState:
         "max_similarity",
         "pressure",
         "prices",
+        "reserve",
         "tensor_bytes",
         "video",
     )
@@ -174,6 +179,8 @@ class RawState:
         pressure: FloatArray | None = None,
         video: FloatArray | None = None,
         frame_gap_s: FloatArray | None = None,
+        reserve: FloatArray | None = None,
+        is_late: FloatArray | None = None,
     ) -> None:
         """Use a matrix [fields, N] with the rows RAW_FIELDS, without a copy."""
         self.matrix = matrix
@@ -188,6 +195,8 @@ class RawState:
         self.pressure = pressure
         self.video = video
         self.frame_gap_s = frame_gap_s
+        self.reserve = reserve
+        self.is_late = is_late
         self.input_scale = None if input_scale is None else _clip_scale(input_scale)
 
     @classmethod
@@ -203,6 +212,7 @@ class RawState:
         values, contention, machines = _list_values(observation)
         raw = cls(np.array(values, dtype=np.float64).reshape(-1, 1))
         raw._set_input_size(observation)
+        raw._set_urgency(observation)
 
         if observation.job is not None:
             raw.job = make_job_column(observation.job)
@@ -222,6 +232,13 @@ class RawState:
             raw.video = _tabulate_offers([observation])
             raw.frame_gap_s = np.array([observation.frame_gap_s])
         return raw
+
+    def _set_urgency(self, observation: Observation) -> None:
+        """Set the arrays that tell whether one request is insured, or late."""
+        if observation.reserve_s:
+            self.reserve = np.array([[observation.reserve_s], [observation.spare_s]])
+        if observation.is_late:
+            self.is_late = np.ones(1)
 
     def _set_input_size(self, observation: Observation) -> None:
         """Set the arrays that describe the size of one observation's input."""
@@ -266,6 +283,8 @@ class RawState:
         prices = np.array([observation.prices for observation in observations]).T
         pressure = np.array([observation.pressure for observation in observations])
         frame_gap_s = np.array([observation.frame_gap_s for observation in observations])
+        reserve = np.array([(each.reserve_s, each.spare_s) for each in observations]).T
+        is_late = np.array([observation.is_late for observation in observations], float)
         return cls(
             matrix,
             job=np.concatenate(jobs, axis=1) if jobs else None,
@@ -280,6 +299,8 @@ class RawState:
             pressure=pressure if pressure.any() else None,
             video=_tabulate_offers(observations),
             frame_gap_s=frame_gap_s if frame_gap_s.any() else None,
+            reserve=reserve if reserve.any() else None,
+            is_late=is_late if is_late.any() else None,
         )
 
     def part(self, columns: slice | np.ndarray) -> RawState:

@@ -38,7 +38,7 @@ REASONS: dict[Reason, str] = {
         " elsewhere."
     ),
     "overdue": (
-        "The upstream response was overdue, and the hedged local attempt finished first or the"
+        "The upstream response was overdue, and the device's backup gave the response or the"
         " request failed."
     ),
     "late_decision": "The policy did not respond within `decision_budget_s`.",

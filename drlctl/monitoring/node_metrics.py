@@ -42,7 +42,7 @@ EVENTS: dict[str, str] = {
         "A decision used a lossy optimisation that the site does not allow, and was replaced."
     ),
     "decided_again": "An upstream node lost, rejected or failed a request, which was then retried.",
-    "overdue": "The upstream response was overdue, so the device hedged the request locally.",
+    "overdue": "The upstream response was overdue, so the device's backup answered the request.",
     "audits": "The device audited a degraded response against the full model.",
     "lent": "The device answered a request of a neighbour.",
     "lent_returned": (

@@ -29,6 +29,9 @@ Rules 2 to 4 are the owner's rules, which episodes enforce even if a policy igno
 rule against *detours*, without which the pretrained policy takes too many on a weak device.
 docs/evaluate/results.md has the effect of the rules of thumb.
 
+If only degraded decisions suffice for an insured request, its expected losses (insurance.py) take
+the place of rules 5 to 7. For a late request, rules 4 and 7 keep the fastest decisions.
+
 All arrays are [D, N], for D decisions and N requests. The constants were set by hand, on 32
 simulated scenarios.
 """
@@ -121,6 +124,9 @@ class ActionMask:
         is_detour = self._compare(self._plain, allowed, timeline, other_cost)
         if timeline.video_bytes is not None:
             is_detour |= self._compare(self._camera, allowed, timeline, other_cost)
+        if timeline.insured is not None:  # their expected losses tell which detours pay
+            is_detour &= ~timeline.insured.applies
+        if timeline.video_bytes is not None:
             is_detour |= self._has_camera & allowed.take(self._camera, axis=0)
         return is_detour
 

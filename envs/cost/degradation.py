@@ -15,6 +15,9 @@ All decisions that are at least as accurate as the best sufficient one stay allo
 chooses among them. A server that sheds requests reports pressure, which calls for more reserve on
 all its devices.
 
+For a request that is late already, only the fastest decisions suffice. An insured request for which
+only degraded decisions suffice gets those with the least expected loss (insurance.py).
+
 `drop_overloading` then removes the decisions that would let the queue grow until requests are shed.
 That is a rule of thumb, and no rule of the owner. It was developed on busy_site's row `3x`. The
 other constants are not tuned. `python -m benchmarks.serving.busy_site.simulated --degrade` shows
@@ -35,7 +38,7 @@ from drlctl.runtime.core.packet_sizes import USABLE_SHARE
 from drlctl.runtime.messages.common import LossLevel
 
 MAX_RISK = 0.05
-"""The highest risk of a sufficient decision. See `DegradationMask.drop_needlessly_degraded`."""
+"""The highest risk of a sufficient decision. See `DegradationMask.find_sufficient`."""
 FOLLOWING_SHARE = 0.5
 """The share of the next requests for which time is reserved.
 
@@ -43,6 +46,11 @@ They have later deadlines, and may use other machines.
 """
 PRESSURE_FACTOR = 3.0
 """The further reserve at full pressure, as a multiple of the latency. Quick requests stay exact."""
+LATE_FACTOR = 1.25
+"""For a late request, a decision counts as the fastest up to this multiple of the least latency.
+
+So a server does not degrade a response to save a few milliseconds.
+"""
 
 
 class DegradationMask:
@@ -57,7 +65,7 @@ class DegradationMask:
         """[D, 1] the expected error of each degraded decision, and -1 for the others."""
         self._occupancy = Occupancy(cost_model)
 
-    def drop_needlessly_degraded(
+    def find_sufficient(
         self,
         allowed: npt.NDArray[np.bool_],
         state: Inputs,
@@ -67,7 +75,7 @@ class DegradationMask:
         *,
         risk: FloatArray,
     ) -> npt.NDArray[np.bool_]:
-        """Remove the degraded decisions that are less accurate than the best sufficient one.
+        """Find the decisions that suffice.
 
         Args:
             allowed: The decisions that the earlier rules have left.
@@ -79,10 +87,16 @@ class DegradationMask:
         """
         safety_s = SAFETY_SHARE * (state["waited_s"] + state.deadline_s)
         reserve_s = self._compute_reserve_s(state, latency_s, wait_s, link_s) + safety_s
-        suffices = allowed & (risk <= MAX_RISK) & (latency_s + reserve_s <= state.deadline_s)
+        is_on_time = latency_s + reserve_s <= state.deadline_s
+        suffices: npt.NDArray[np.bool_] = allowed & (risk <= MAX_RISK) & is_on_time
         if state.frame_gap_s is not None:
-            suffices &= _fits_link(state.frame_gap_s, link_s)
+            suffices &= fits_link(state.frame_gap_s, link_s)
+        return suffices
 
+    def drop_needlessly_degraded(
+        self, allowed: npt.NDArray[np.bool_], suffices: npt.NDArray[np.bool_]
+    ) -> npt.NDArray[np.bool_]:
+        """Remove the degraded decisions that are less accurate than the best sufficient one."""
         least_error = np.where(suffices, self._errors, np.inf).min(axis=0)
         is_as_accurate: npt.NDArray[np.bool_] = self._errors <= least_error
         return allowed & is_as_accurate
@@ -99,11 +113,11 @@ class DegradationMask:
 
         A decision keeps up if it is on time and leaves enough time for the next requests. If none
         leaves enough, those that come closest count. The arguments are those of
-        `drop_needlessly_degraded`.
+        `find_sufficient`.
         """
         is_on_time = allowed & (latency_s <= state.deadline_s)
         if state.frame_gap_s is not None:
-            fits = is_on_time & _fits_link(state.frame_gap_s, link_s)
+            fits = is_on_time & fits_link(state.frame_gap_s, link_s)
             is_on_time = np.where(fits.any(axis=0), fits, is_on_time)
         reserve_s = self._compute_reserve_s(state, latency_s, wait_s, link_s)
         needed_s = np.where(is_on_time, latency_s + reserve_s, np.inf)
@@ -126,6 +140,13 @@ class DegradationMask:
         return following_s + PRESSURE_FACTOR * state.pressure * latency_s
 
 
-def _fits_link(frame_gap_s: FloatArray, link_s: FloatArray) -> npt.NDArray[np.bool_]:
+def fits_link(frame_gap_s: FloatArray, link_s: FloatArray) -> npt.NDArray[np.bool_]:
     """Find the decisions that the link could carry for every frame; all for other requests."""
     return (link_s <= USABLE_SHARE * frame_gap_s) | (frame_gap_s == 0)
+
+
+def find_fastest(allowed: npt.NDArray[np.bool_], latency_s: FloatArray) -> npt.NDArray[np.bool_]:
+    """Find the allowed decisions that are about as fast as the fastest, [D, N]."""
+    least_s = np.where(allowed, latency_s, np.inf).min(axis=0)
+    is_fastest: npt.NDArray[np.bool_] = allowed & (latency_s <= LATE_FACTOR * least_s)
+    return is_fastest

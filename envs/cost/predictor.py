@@ -58,7 +58,7 @@ import numpy as np
 import numpy.typing as npt
 
 from drlctl.envs.cost.buffers import BySize
-from drlctl.envs.cost.degradation import DegradationMask
+from drlctl.envs.cost.degradation import DegradationMask, find_fastest, fits_link
 from drlctl.envs.cost.delay_price import DelayPrice, price_delay
 from drlctl.envs.cost.fleet_price import (
     CROWD_QUEUE_FACTORS,
@@ -66,6 +66,7 @@ from drlctl.envs.cost.fleet_price import (
     compute_margin,
     estimate_crowd,
 )
+from drlctl.envs.cost.insurance import Insurance, Latencies, find_best
 from drlctl.envs.cost.latency import (
     COLUMNS,
     LINEAR,
@@ -159,6 +160,15 @@ LINEAR has late(k) of the five queues as `*_late`, `latency_s`, the sending time
 _AT = {name: index for index, name in enumerate(ROWS)}
 
 
+class InsuredChoice(NamedTuple):
+    """The insured requests that have to weigh their losses (envs/cost/insurance.py)."""
+
+    applies: BoolArray
+    """[N] whether a request is one of them."""
+    loss: FloatArray
+    """[D, N] the expected loss of each decision, with the prices of the device and the budgets."""
+
+
 class Timeline:
     """The results of a prediction, in buffers that the next prediction with the same N reuses.
 
@@ -213,6 +223,12 @@ class Timeline:
 
         Each is [N] or 0.
         """
+        self.is_late: FloatArray | None = None
+        """`RawState.is_late` of the states."""
+        self.takes_reserve: BoolArray | None = None
+        """[D, N] the decisions that the safety net would hold back; None if none is insured."""
+        self.insured: InsuredChoice | None = None
+        """None unless an insured request has no sufficient decision that is not degraded."""
 
     def __getitem__(self, name: str) -> FloatArray:
         """The row called `name`, [V or D, N]."""
@@ -291,6 +307,7 @@ class Predictor:
         self._degradation: DegradationMask | None = None
         if LossLevel.DEGRADED in cost_model.loss_levels:
             self._degradation = DegradationMask(cost_model)
+        self._insurance = Insurance(cost_model) if self._degradation is not None else None
 
         self._video = VideoEffects(cost_model, dtype) if cost_model.is_video.any() else None
 
@@ -319,9 +336,14 @@ class Predictor:
             them.
         """
         exit_paths = self.run_exit_paths(raw)
-        if not self._has_early_exit:
-            return exit_paths
+        timeline = self._mix(raw, exit_paths) if self._has_early_exit else exit_paths
+        timeline.is_late = raw.is_late
+        timeline.takes_reserve = None
+        timeline.insured = None if raw.reserve is None else self._insure(raw, timeline)
+        return timeline
 
+    def _mix(self, raw: RawState, exit_paths: Timeline) -> Timeline:
+        """Average a timeline of exit paths over each decision."""
         if exit_paths.mixed is None:
             num_decisions = self.cost_model.num_decisions
             exit_paths.mixed = Timeline(num_decisions, len(raw), self._dtype, exit_paths.inputs)
@@ -331,6 +353,49 @@ class Predictor:
         timeline.contended = exit_paths.contended
         timeline.goal_prices = exit_paths.goal_prices
         return timeline
+
+    def _insure(self, raw: RawState, timeline: Timeline) -> InsuredChoice | None:
+        """Assess the insured requests that may have to degrade.
+
+        In their rows `miss` and `cost`, a failed offload then counts as the response of its backup.
+        """
+        insurance, reserve = self._insurance, raw.reserve
+        if self._degradation is None or insurance is None or reserve is None:
+            return None
+
+        state = timeline.inputs
+        possible = self._find_possible(raw)
+        risk = self._compute_risk(raw, timeline)
+        timeline.takes_reserve = ~insurance.find_fitting(state, reserve) & (reserve[0] > 0)
+        fitting = possible & ~timeline.takes_reserve
+        link_s = timeline.compute_slower_link_s()
+        suffices = self._degradation.find_sufficient(
+            fitting, state, timeline.latency_s, timeline.wait_s, link_s, risk=risk
+        )
+        is_settled = (suffices & (self._loss_levels < LossLevel.DEGRADED)).any(axis=0)
+        applies = (reserve[0] > 0) & ~is_settled & insurance.can_back_up(possible)
+        if not applies.any():
+            return None
+
+        times = Latencies(
+            timeline.latency_s,
+            timeline.wait_s,
+            timeline.late_s[1],
+            timeline.uplink_s,
+            timeline.miss,
+        )
+        if state.frame_gap_s is not None:
+            possible &= fits_link(state.frame_gap_s, link_s)
+        assessed = insurance.assess(state, reserve, possible, times)
+        loss = assessed.loss + (risk - timeline.miss)
+
+        is_covered = assessed.is_covered & applies
+        objective = self.cost_model.objective
+        per_miss = objective.miss + objective.error * insurance.accuracy + timeline.goal_prices[0]
+        change = objective.error * assessed.extra_error - per_miss * timeline.miss
+        timeline.cost += change * is_covered
+        timeline.miss *= ~is_covered
+        return InsuredChoice(applies, loss)
 
     def _average(self, values: FloatArray) -> FloatArray:
         """Average values [..., V, N] of exit paths over each decision, to [..., D, N]."""
@@ -559,23 +624,36 @@ class Predictor:
         Returns:
             Whether each decision is allowed in each state, bool [N, D].
         """
-        allowed = self._find_reachable(raw)
-        if raw.max_similarity is not None:
-            allowed &= self._find_private_enough(raw.max_similarity)
-        if raw.max_loss is not None:
-            allowed &= self._find_exact_enough(raw.max_loss)
+        possible = self._find_possible(raw)
+        if self._degradation is None:
+            return possible.T
 
-        if self._degradation is not None:
-            timeline = timeline or self.run(raw)
-            allowed = self._degradation.drop_needlessly_degraded(
-                allowed,
-                timeline.inputs,
-                timeline.latency_s,
-                timeline.wait_s,
-                timeline.compute_slower_link_s(),
-                risk=self._compute_risk(raw, timeline),
+        timeline = timeline or self.run(raw)
+        suffices = self._degradation.find_sufficient(
+            possible,
+            timeline.inputs,
+            timeline.latency_s,
+            timeline.wait_s,
+            timeline.compute_slower_link_s(),
+            risk=self._compute_risk(raw, timeline),
+        )
+        if timeline.is_late is not None:
+            suffices = np.where(
+                timeline.is_late, find_fastest(possible, timeline.latency_s), suffices
             )
-        return allowed.T
+        if timeline.insured is not None:
+            applies, loss = timeline.insured
+            suffices = np.where(applies, loss <= loss.min(axis=0), suffices)
+        return self._degradation.drop_needlessly_degraded(possible, suffices).T
+
+    def _find_possible(self, raw: RawState) -> BoolArray:
+        """Apply rules 1 to 3, [D, N]."""
+        possible = self._find_reachable(raw)
+        if raw.max_similarity is not None:
+            possible &= self._find_private_enough(raw.max_similarity)
+        if raw.max_loss is not None:
+            possible &= self._find_exact_enough(raw.max_loss)
+        return possible
 
     def _find_reachable(self, raw: RawState) -> BoolArray:
         """Rule 1: find the decisions whose servers are reachable with their codecs, [D, N]."""
@@ -624,7 +702,8 @@ class Predictor:
         """Remove the decisions that let the queue grow, if a less accurate one keeps up.
 
         This is rule 7 of the action mask (envs/cost/action_mask.py). It removes nothing without
-        graceful degradation.
+        graceful degradation. Late requests keep the fastest decisions, and insured ones that have
+        to degrade those with the least expected loss.
 
         Args:
             allowed: The decisions to choose from, bool [D, N].
@@ -636,9 +715,19 @@ class Predictor:
         if self._degradation is None:
             return allowed
         link_s = timeline.compute_slower_link_s()
-        return self._degradation.drop_overloading(
-            allowed, timeline.inputs, timeline.latency_s, timeline.wait_s, link_s
+        fitting = allowed
+        if timeline.takes_reserve is not None:
+            fitting = allowed & ~timeline.takes_reserve
+            fitting = np.where(fitting.any(axis=0), fitting, allowed)
+        kept = self._degradation.drop_overloading(
+            fitting, timeline.inputs, timeline.latency_s, timeline.wait_s, link_s
         )
+        if timeline.is_late is not None:
+            kept = np.where(timeline.is_late, find_fastest(allowed, timeline.latency_s), kept)
+        if timeline.insured is not None:
+            applies, loss = timeline.insured
+            kept = np.where(applies, find_best(loss, allowed), kept)
+        return kept
 
     # ------------------------------------------------------------ predictions in new arrays
 

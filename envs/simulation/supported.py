@@ -1,6 +1,6 @@
 """Lists the features of a scenario that only the event-driven simulator models, or neither.
 
-    compiled       models fleets, queues, links, outages, hedging, background load, codecs, exits,
+    compiled       models fleets, queues, links, outages, backups, background load, codecs, exits,
                    the radio and a job
     event-driven   also models everything else that nodes do, because it runs their state machines
 

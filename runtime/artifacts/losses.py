@@ -128,7 +128,7 @@ class Allowance(msgspec.Struct, frozen=True):
         return bool(self.degrades or self.degrading)
 
     def classify(self, model: JudgedModel, decision: Decision) -> LossLevel:
-        """When a policy, a fallback or a hedge may take a decision.
+        """When a policy, a fallback or a backup may take a decision.
 
         By default, a model that comes with drlctl may use any.
         """

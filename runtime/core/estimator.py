@@ -1,6 +1,6 @@
 """The one estimate of an attempt's latency.
 
-Credits, hedging, load shedding, time budgets and the backlogs that a policy sees all use it.
+Credits, backups, load shedding, time budgets and the backlogs that a policy sees all use it.
 
     this node's queue --> its stages --> link
         --> edge's queue --> its stages --> wan

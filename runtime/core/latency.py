@@ -8,7 +8,6 @@ results.
 
 from __future__ import annotations
 
-from collections.abc import Sequence
 from dataclasses import dataclass
 
 SAFETY = 1.15
@@ -35,17 +34,6 @@ STALL_S = 0.2
 
 It is several times the jitter of a healthy link, and short enough that few attempts pile up on one
 that has stalled.
-"""
-BACKUP_RESERVE = 1.25
-"""The factor on the time of a backup, for a device that is slower than expected.
-
-A backup starts near its last moment, so without a reserve any delay would make it late. Each
-increase starts more backups that turn out to be needless.
-"""
-OVERDUE = 1.5
-"""An attempt is overdue after this multiple of its expected latency, plus `OVERDUE_S`.
-
-A hedge doubles the work, so attempts that are merely a little slow do not get one.
 """
 OVERDUE_S = 0.03
 """The fixed part of that time, so that jitter does not make very short attempts overdue."""
@@ -150,46 +138,3 @@ def is_device_fast_enough(
     if has_server or is_safe(latency_s, deadline_s, deadline_s):
         return is_safe(latency_s, left_s, deadline_s)
     return latency_s <= left_s
-
-
-def choose_hedge_at_s(
-    expected_at_s: float,
-    backup_s: float,
-    due_at_s: float,
-    is_doubtful: bool,  # noqa: FBT001  # numba compiles it
-    at_s: float,
-) -> float:
-    """When an attempt on a server counts as at risk, so that its request may get another.
-
-    That is usually halfway between its expected response and the last moment for a backup. If the
-    response is expected after that moment, the attempt is at risk at once if it seems too late or
-    its server is doubtful, and otherwise when it is overdue.
-
-    Source: Dean and Barroso, The tail at scale, CACM 2013.
-
-    Args:
-        expected_at_s: When the response is expected.
-        backup_s: The time of the fastest backup on the device.
-        due_at_s: The request's deadline.
-        is_doubtful: Whether the server has been silent since the device was idle, or other devices
-            share a congested link to it. It counts only while a backup can be on time.
-        at_s: The current time.
-    """
-    latest_at_s = due_at_s - BACKUP_RESERVE * backup_s
-    if expected_at_s < latest_at_s:
-        return (expected_at_s + latest_at_s) / 2
-    if expected_at_s > due_at_s or (is_doubtful and at_s + backup_s < due_at_s):
-        return at_s
-    return at_s + OVERDUE * (expected_at_s - at_s) + OVERDUE_S
-
-
-def choose_backup(times_s: Sequence[float], wait_s: float, left_s: float) -> int:
-    """The index of the first backup that needs at most half of the time left, or else the last.
-
-    `times_s` runs from the most accurate backup to the fastest. Half of the time is kept, because
-    other requests may be at risk too.
-    """
-    for index in range(len(times_s)):
-        if wait_s + times_s[index] <= left_s / 2:
-            return index
-    return len(times_s) - 1

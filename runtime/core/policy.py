@@ -51,7 +51,7 @@ class RequestLimits(msgspec.Struct, frozen=True, omit_defaults=True):
     max_similarity: float = 1.0
     """The privacy limit. A tenant or a request may have a stricter one."""
     allowance: Allowance = DEFAULT_ALLOWANCE
-    """Which lossy choices policies, the fallback and hedging may use."""
+    """Which lossy choices policies, the fallback and backups may use."""
     goals: DeviceGoals = DeviceGoals()
     timeout_s: float = 0.0
     """The timeout of the requests that have `deadline_s` as their SLO."""

@@ -321,10 +321,10 @@ class Topology(Config, kw_only=True, dict=True):
     With fewer than eight requests in such a time, it sends less than one of each for a request.
     """
     hedge: bool = True
-    """Hedged requests: whether a device also runs a request locally if its response is overdue.
+    """The safety net: whether a device also runs a request locally if its response is at risk.
 
-    The first response wins. With it, the device also tries refused requests elsewhere, and lets
-    decided requests wait for the end of an outage.
+    With it, the device also tries refused requests elsewhere, and lets decided requests wait for
+    the end of an outage.
     """
     max_in_flight: Annotated[int, msgspec.Meta(ge=1, le=1024)] = 1024
     """Maximum requests in flight on a device. Further ones are rejected with `overload`."""

@@ -482,3 +482,15 @@ class Observation(Tagged, kw_only=True):
 
     For a recording, it is that at the speed at which the recording was filmed.
     """
+    reserve_s: NotNegative = 0.0
+    """The time that the device keeps for this request's fastest variant; 0 if it is not insured.
+
+    An insured request is on time even if its offload fails (runtime/core/reserve.py).
+    """
+    spare_s: NotNegative = 0.0
+    """For an insured request, the time within which the device must have finished its part.
+
+    After that, the device needs its workers for the backups of other requests.
+    """
+    is_late: bool = False
+    """Whether the request can no longer meet its SLO. `deadline_s` then lasts until its timeout."""

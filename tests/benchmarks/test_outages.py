@@ -1,4 +1,4 @@
-"""Tests of the benchmark of outages, on a ladder and a trace that are made up."""
+"""Tests of the benchmark of outages, and of the safety net in it. Their data are made up."""
 
 from __future__ import annotations
 
@@ -7,17 +7,22 @@ import json
 import os
 import subprocess
 import sys
+from itertools import accumulate
 from pathlib import Path
 
 import pytest
+from msgspec.structs import replace
 
 from benchmarks.serving.outages.ladder import TABLE_CODECS, TABLE_VARIANTS, Ladder, Option
+from benchmarks.serving.outages.nodes import OutageNodes, play_drlctl
 from benchmarks.serving.outages.physics import OutagePhysics
-from benchmarks.serving.outages.rivals import Fallback, play_fallback
+from benchmarks.serving.outages.rivals import Fallback, list_fallbacks, play_fallback
 from benchmarks.serving.outages.situations import MODEL, Situation
+from benchmarks.serving.sites.nodes import play_drlctl as play_site
 from benchmarks.serving.sites.physics import START_S
-from benchmarks.serving.sites.spec import Hardware, SiteSpec
+from benchmarks.serving.sites.spec import Disturbance, Hardware, SiteSpec
 from benchmarks.tables import read_table
+from drlctl.runtime.messages.goals import DeviceGoals
 
 pytestmark = pytest.mark.slow
 
@@ -58,6 +63,84 @@ def test_only_a_patient_fallback_waits_for_the_exact_prediction() -> None:
     patient = hasty._replace(is_patient=True)
     assert play_fallback(camera, hasty, seed=0).score().failed_percent == 50
     assert play_fallback(camera, patient, seed=0).score().failed_percent == 0
+
+
+def play_within(situation: Situation, **changes: object) -> tuple[OutagePhysics, OutageNodes]:
+    """Run drlctl with these changes to the owner's limits."""
+    physics = OutagePhysics(situation, seed=1)
+    nodes = OutageNodes(physics)
+    device = nodes.hosts[physics.device].machine.node
+    device.limits = replace(device.limits, **changes)
+    physics.run(nodes.submit)
+    return physics, nodes
+
+
+@pytest.mark.parametrize("is_hard", [False, True])
+def test_no_frame_is_missed_and_few_are_degraded(*, is_hard: bool) -> None:
+    camera = make_camera(GOOD, WEAK, GOOD, DOWN, GOOD)
+    camera = camera._replace(site=camera.site._replace(has_hard_deadlines=is_hard))
+    own = play_drlctl(camera, seed=1).score()
+    rivals = [play_fallback(camera, each, seed=1).score() for each in list_fallbacks(LADDER)]
+    assert own.num_missed == 0
+    assert own.failed_percent < min(each.failed_percent for each in rivals if not each.num_missed)
+
+
+def test_a_good_link_needs_no_backup() -> None:
+    _, nodes = play_within(make_camera(GOOD, GOOD))
+    assert {(each.losses, each.decided_by) for each in nodes.outcomes} == {("", "policy")}
+    assert nodes.hosts["device-0"]._worked_at_s < START_S
+
+
+@pytest.mark.parametrize(
+    "changes",
+    [
+        {"goals": DeviceGoals(degrade=True, traffic_bytes=1e9, period_s=3600.0)},
+        {"goals": DeviceGoals(degrade=True, energy_joules=1e6, period_s=3600.0)},
+        {"goals": DeviceGoals(degrade=True, max_degraded=0.5)},
+        {"max_similarity": 0.0},
+    ],
+    ids=["traffic", "energy", "cap", "privacy"],
+)
+def test_the_net_holds_within_the_owners_limits(changes: dict[str, object]) -> None:
+    physics, nodes = play_within(make_camera(GOOD, DOWN, GOOD), **changes)
+    assert physics.score().num_missed == 0
+    has_sent = any(each.link_bytes[0] for each in nodes.outcomes)
+    assert has_sent == ("max_similarity" not in changes)
+
+
+def test_a_cap_comes_before_the_net() -> None:
+    goals = DeviceGoals(degrade=True, max_degraded=0.1)
+    _, nodes = play_within(make_camera(GOOD, DOWN, DOWN, GOOD), goals=goals)
+    degraded = list(accumulate(bool(each.losses) for each in nodes.outcomes))
+    assert degraded[-1] >= 2
+    assert all(count <= 0.1 * number for number, count in enumerate(degraded, 1))
+
+
+def test_a_fleet_on_one_uplink_misses_no_frame() -> None:
+    site = SiteSpec(
+        rates_per_s=(4.0,) * 4,
+        slo_s=0.5,
+        edge=Hardware(0.5, cores=2, noise=0.02),
+        device=Hardware(5.0, noise=0.02),
+        uplink_mbit=20,
+        shares_link=True,
+        round_trip_s=0.02,
+        num_cameras=1,
+        disturbance=Disturbance("uplink dip", 1.0, 3.0, 0.01),
+        degrades=True,
+        duration_s=5.0,
+    )
+    assert play_site(site, seed=1).compute_on_time_percent() == 100
+
+
+def test_late_frames_get_the_fastest_variant() -> None:
+    """Even the student takes longer than the SLO."""
+    camera = make_camera(GOOD, DOWN, DOWN, DOWN)
+    camera = camera._replace(site=camera.site._replace(slo_s=0.06, rates_per_s=(2.0,)))
+    _, nodes = play_within(camera)
+    late = [each.losses for each in nodes.outcomes if each.status == "late" and not each.route]
+    assert late
+    assert set(late) == {"student"}
 
 
 def test_the_command_prints_a_row_for_each_system(tmp_path: Path) -> None:

@@ -28,11 +28,12 @@ from drlctl.envs.simulation.compiled import (
     observation,
     pipeline,
     routing,
+    safety_net,
     servers,
     state,
     workers,
 )
-from drlctl.runtime.core import accounts, admission, latency, routes
+from drlctl.runtime.core import accounts, admission, latency, reserve, routes
 from drlctl.runtime.core.peers import congestion, contention, heartbeat, link_estimate
 from drlctl.runtime.core.reports import trends
 from drlctl.runtime.energy import radio
@@ -42,6 +43,7 @@ log = logging.getLogger(__name__)
 
 MODULES = (
     *(loop, device, servers, observation, routing, dispatcher, failover, pipeline, estimator),
+    safety_net,
     *(local_steps, hops, workers, events, attempts, state),
     *(
         accounts,
@@ -53,6 +55,7 @@ MODULES = (
         link_estimate,
         radio,
         rate_filter,
+        reserve,
         routes,
         tcp_model,
         trends,
@@ -71,9 +74,14 @@ SPECIAL: dict[object, dict[str, Any]] = {
     loop.get_sim: {"inline": "always"},
     hops.get_rates: {"_nrt": True},
     hops.get_transfers: {"_nrt": True},
+    safety_net.get_claims: {"_nrt": True},
 }
 """Functions that need other options, as they return a tuple with a record or part of an array."""
-NOT_INLINED = (estimator.update, dispatcher.start, pipeline.send, pipeline.cancel, hops.send_probe)
+NOT_INLINED = (
+    *(estimator.update, dispatcher.start, pipeline.send, pipeline.cancel, hops.send_probe),
+    *(safety_net.leaves_reserve, safety_net.find_spare_s, safety_net.choose_insured_risk_at_s),
+    *(safety_net.choose_backup_path, safety_net.note_start),
+)
 """Long functions with several callers.
 
 Copies of them would lengthen the compilation by more than they save.

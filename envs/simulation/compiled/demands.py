@@ -11,7 +11,9 @@ from msgspec.structs import replace
 from drlctl.envs.cost.latency import find_uses
 from drlctl.envs.cost.model import CostModel
 from drlctl.envs.simulation.compiled.state import NONE, Demand, make_dtype
+from drlctl.runtime.artifacts.losses import find_techniques
 from drlctl.runtime.artifacts.manifest import Manifest
+from drlctl.runtime.core.device.backups import rate_decision
 from drlctl.runtime.messages import TIERS, Decision
 from drlctl.runtime.profiling.profile import Profile
 from drlctl.runtime.transport.codecs import find_codec, is_for_images
@@ -67,6 +69,8 @@ def _describe_decisions(cost_model: CostModel, profile: Profile, manifest: Manif
         demand["top"] = sum(cut < end for cut in decision.cuts)
         demand["has_stages"] = np.diff([0, *decision.cuts, end]) > 0
         demand["reference_s"] = [manifest.expected_s(decision, tier) for tier in TIERS]
+        demand["is_lossy"] = bool(find_techniques(manifest, decision))
+        demand["agreement"] = rate_decision(manifest, decision)
         demand["gets_file"][0] = file_bytes > 0
         for link, cut in enumerate(decision.cuts[: demand["top"]]):
             if file_bytes and cut == 0 and not is_for_images(decision.codec):

@@ -14,7 +14,15 @@ from __future__ import annotations
 
 import math
 
-from drlctl.envs.simulation.compiled import attempts, dispatcher, failover, hops, pipeline, routing
+from drlctl.envs.simulation.compiled import (
+    attempts,
+    dispatcher,
+    failover,
+    hops,
+    pipeline,
+    routing,
+    safety_net,
+)
 from drlctl.envs.simulation.compiled.state import (
     DEVICE,
     ENDED,
@@ -29,6 +37,9 @@ from drlctl.runtime.core import accounts
 from drlctl.runtime.core.latency import OVERDUE_S
 from drlctl.runtime.core.peers import heartbeat
 from drlctl.runtime.core.reports.trends import ARRIVAL_SMOOTHING_S
+
+_BACKUP = -2
+"""In place of an attempt that has ended: the request's backup is due."""
 
 
 def on_arrival(sim: SimState, node: int) -> None:
@@ -65,6 +76,8 @@ def on_arrival(sim: SimState, node: int) -> None:
     _add_open(sim, device, request)
     request.joules = request.heartbeat_joules = device.heartbeat_joules
     device.heartbeat_joules = 0.0
+    if constants.may_degrade and constants.hedge:
+        safety_net.insure(sim, request)
     if not dispatcher.hold_undecided(sim, request):
         _ask(sim, request)
 
@@ -95,9 +108,9 @@ def _allocate_request(sim: SimState, node: int) -> SimulatedRequest:
     request.number = sim.devices[node].num_arrived
     sim.devices[node].num_arrived += 1
     request.node = node
-    request.exit_path = request.first_attempt = request.last_attempt = NONE
-    request.is_queued = request.is_asked = request.is_answered = False
-    request.hedge_at_s = request.timer_at_s = math.inf
+    request.exit_path = request.first_attempt = request.last_attempt = request.kept = NONE
+    request.is_queued = request.is_asked = request.is_answered = request.is_insured = False
+    request.risk_at_s = request.timer_at_s = math.inf
     request.joules = request.heartbeat_joules = 0.0
     request.uplink_bytes = 0
     return request
@@ -118,6 +131,7 @@ def remove_open(sim: SimState, request: SimulatedRequest) -> None:
     device = sim.devices[request.node]
     device.num_questions -= request.is_asked
     dispatcher.forget(sim, request)
+    safety_net.release(sim, request)
     if device.first_open == request.place:
         device.first_open = request.following
     else:
@@ -156,7 +170,7 @@ def on_decided(sim: SimState, request: SimulatedRequest) -> None:
 
 
 def take_step(sim: SimState, node: int) -> bool:
-    """Resume one request: for an attempt that has ended, a credit, or its timer.
+    """Resume one request: for an attempt that has ended, a credit, its timer or its backup.
 
     False if there is none.
     """
@@ -175,6 +189,9 @@ def take_step(sim: SimState, node: int) -> bool:
     if signal == NONE:
         place, at_s = _find_first_timer(sim, device)
         if at_s > sim.env.now_s:
+            place = safety_net.pick(sim, node) if device.num_insured else NONE
+            signal = _BACKUP
+        if place == NONE:
             return False
     else:
         place = sim.attempts[signal].request
@@ -188,30 +205,42 @@ def take_step(sim: SimState, node: int) -> bool:
 
 
 def _resume(sim: SimState, request: SimulatedRequest, signal: int) -> bool:
-    """Handle the end of the attempt `signal`, or with NONE the request's timer.
+    """Handle the end of the attempt `signal`, _BACKUP, or with NONE the request's timer.
 
     Returns whether the request is over.
     """
-    is_at_risk = sim.env.now_s >= request.hedge_at_s
-    if signal != NONE and sim.attempts[signal].end == RESULT:
-        request.last_attempt = signal
+    is_at_risk = False
+    if signal == _BACKUP:
+        dispatcher.start_backup(sim, request)
+    elif signal == NONE:
+        is_at_risk = sim.env.now_s >= request.risk_at_s and request.kept == NONE
+        if is_at_risk:
+            _mark_at_risk(sim, request)
+    elif sim.attempts[signal].end == RESULT:
+        safety_net.keep_best(sim, request, sim.attempts[signal])
+    else:
+        is_at_risk = True
+
+    if is_at_risk:
+        failover.add_options(sim, request)
+    dispatcher.offer(sim, request)
+    if request.kept != NONE and not safety_net.awaits_better(sim, request):
+        request.last_attempt = request.kept
         request.is_answered = True
         return True
-    if signal == NONE and is_at_risk:
-        request.hedge_at_s = (
-            sim.env.now_s + OVERDUE_S
-            if sim.attempts[request.first_attempt].state == LOCAL
-            else math.inf
-        )
-        failover.suspect(sim, request)
-    if is_at_risk or signal != NONE:
-        failover.add_options(sim, request)
 
-    dispatcher.offer(sim, request)
     place = request.first_attempt
     while place != NONE and sim.attempts[place].state == ENDED:
         place = sim.attempts[place].sibling
-    return place == NONE
+    if request.is_insured and (is_at_risk or place == NONE):
+        safety_net.want_backup(sim, request)
+    return place == NONE and not request.is_insured
+
+
+def _mark_at_risk(sim: SimState, request: SimulatedRequest) -> None:
+    is_on_device = sim.attempts[request.first_attempt].state == LOCAL
+    request.risk_at_s = sim.env.now_s + OVERDUE_S if is_on_device else math.inf
+    failover.suspect(sim, request)
 
 
 def _find_first_timer(sim: SimState, device: DeviceState) -> tuple[int, float]:
@@ -236,6 +265,8 @@ def find_next_tick_at_s(sim: SimState, node: int) -> float:
     if not device.num_open:
         return math.inf
     retry_at_s = device.retry_at_s if device.num_queued else math.inf
+    if device.num_insured:
+        retry_at_s = min(retry_at_s, device.backup_at_s)
     return min(
         sim.requests[device.first_open].due_at_s, _find_first_timer(sim, device)[1], retry_at_s
     )
@@ -266,6 +297,8 @@ def end(sim: SimState, request: SimulatedRequest) -> None:
                 + hops.transmit(env, device, 0.0)
             )
 
+    if request.is_answered:
+        safety_net.note_response(sim, sim.attempts[request.last_attempt])
     hops.note_verdict(sim, request.node, not request.is_answered)
     request.duration_s = env.now_s - request.arrival_s
     device.used_at_s = env.now_s

@@ -10,7 +10,7 @@ from __future__ import annotations
 
 import math
 
-from drlctl.envs.simulation.compiled import attempts, estimator, failover, hops, pipeline, workers
+from drlctl.envs.simulation.compiled import attempts, estimator, hops, pipeline, safety_net, workers
 from drlctl.envs.simulation.compiled.estimator import NOTHING_AHEAD, Ahead
 from drlctl.envs.simulation.compiled.state import (
     CLOUD,
@@ -30,7 +30,7 @@ from drlctl.envs.simulation.compiled.state import (
 from drlctl.runtime.core import accounts
 from drlctl.runtime.core.admission import fits_queue
 from drlctl.runtime.core.device.dispatcher import LAST_SHARE, LONG_OUTAGE_S, NUM_SCANNED
-from drlctl.runtime.core.latency import STALL_S, choose_hedge_at_s, is_device_fast_enough, is_safe
+from drlctl.runtime.core.latency import STALL_S, is_device_fast_enough, is_safe
 from drlctl.runtime.core.peers import congestion, link_estimate
 
 # ---------------------------------------------------------------- one request
@@ -52,7 +52,8 @@ def submit(sim: SimState, request: SimulatedRequest, attempt: SimulatedAttempt) 
     """Start the attempt that follows a request's decision, queue it for a credit, or refuse it."""
     demand = sim.demands[attempt.path]
     estimator.update(sim, attempt, NOTHING_AHEAD)
-    if demand.top == DEVICE and fits_queue(attempt.estimate, request.due_at_s, sim.env.now_s):
+    fits = demand.top == DEVICE and fits_queue(attempt.estimate, request.due_at_s, sim.env.now_s)
+    if fits and safety_net.admits(sim, attempt):
         start(sim, attempt)
     elif _is_unreachable(sim, attempt):
         pipeline.end(sim, attempt, LOSS)
@@ -62,7 +63,7 @@ def submit(sim: SimState, request: SimulatedRequest, attempt: SimulatedAttempt) 
         start(sim, attempt)
     else:
         estimator.update(sim, attempt, sum_waiting(sim, request, attempt.hop))
-        request.hedge_at_s = _choose_hedge_at_s(sim, request, attempt)
+        request.risk_at_s = safety_net.choose_risk_at_s(sim, request, attempt)
         attempt.state = WAITING
         _await_credit(sim, request)
 
@@ -82,7 +83,11 @@ def offer(sim: SimState, request: SimulatedRequest) -> None:
         estimator.update(sim, option, NOTHING_AHEAD)
         is_backup = attempts.get_top(sim, option) == DEVICE
         at_s = option.estimate.expected_at_s
-        if at_s <= request.due_at_s and at_s < best_at_s and (is_backup or _may_start(sim, option)):
+        if (
+            at_s <= request.due_at_s
+            and at_s < best_at_s
+            and (safety_net.admits(sim, option) if is_backup else _may_start(sim, option))
+        ):
             best = option.place
             best_at_s = at_s
         option.state = (
@@ -93,6 +98,24 @@ def offer(sim: SimState, request: SimulatedRequest) -> None:
         _await_credit(sim, request)
     else:
         start(sim, sim.attempts[best])
+
+
+def start_backup(sim: SimState, request: SimulatedRequest) -> None:
+    """Start the backup of an insured request, unless it would be late. Offloads go on."""
+    path = safety_net.choose_backup_path(sim, request)
+    backup = attempts.allocate(sim, request, request.node, path, request.hop)
+    safety_net.release(sim, request)
+    estimator.update(sim, backup, NOTHING_AHEAD)
+    if backup.estimate.expected_at_s > request.due_at_s:
+        backup.state = ENDED
+        return
+
+    first = sim.attempts[request.first_attempt]
+    if first.state == WAITING and attempts.get_top(sim, first) == DEVICE:
+        first.state = ENDED
+    request.last_attempt = backup.place
+    backup.has_started = True
+    pipeline.start(sim, backup)
 
 
 def forget(sim: SimState, request: SimulatedRequest) -> None:
@@ -106,9 +129,9 @@ def _await_credit(sim: SimState, request: SimulatedRequest) -> None:
     """Queue a request until the first of its options passes its last moment."""
     until_s = _drop_options(sim, request, sim.env.now_s)
     if until_s < math.inf:
-        _enqueue(sim, request, min(request.hedge_at_s, until_s))
+        _enqueue(sim, request, min(request.risk_at_s, until_s))
     else:
-        request.timer_at_s = request.hedge_at_s
+        request.timer_at_s = request.risk_at_s
 
 
 def _drop_options(sim: SimState, request: SimulatedRequest, at_s: float) -> float:
@@ -139,7 +162,7 @@ def start(sim: SimState, attempt: SimulatedAttempt) -> None:
     """Start an attempt, and drop the other options of its request."""
     request = sim.requests[attempt.request]
     _drop_options(sim, request, math.inf)
-    request.hedge_at_s = math.inf
+    request.risk_at_s = math.inf
     request.last_attempt = attempt.place
     attempt.has_started = True
     if attempts.get_top(sim, attempt) > DEVICE:
@@ -147,24 +170,11 @@ def start(sim: SimState, attempt: SimulatedAttempt) -> None:
         if is_used_up or not sim.hops[attempt.hop].heartbeat.is_reachable:
             pipeline.end(sim, attempt, REFUSAL if is_used_up else LOSS)
             return
-        request.timer_at_s = request.hedge_at_s = _choose_hedge_at_s(sim, request, attempt)
+    if request.is_insured:
+        safety_net.note_start(sim, request, attempt)
+    if attempts.get_top(sim, attempt) > DEVICE:
+        request.timer_at_s = request.risk_at_s = safety_net.choose_risk_at_s(sim, request, attempt)
     pipeline.start(sim, attempt)
-
-
-def _choose_hedge_at_s(
-    sim: SimState, request: SimulatedRequest, attempt: SimulatedAttempt
-) -> float:
-    if attempts.get_top(sim, attempt) == DEVICE:
-        return math.inf
-    if sim.env.constants.is_pinned:
-        return max(sim.env.now_s, request.arrival_s + sim.env.constants.pin_timeout_s)
-    backup_s = failover.estimate_backup_s(sim, request)
-    hop = sim.hops[attempt.hop]
-    is_contended = hop.estimate.congestion.window < math.inf and hop.upstream_report.num_others > 0
-    is_doubtful = hop.heartbeat.is_unconfirmed or is_contended
-    return choose_hedge_at_s(
-        attempt.estimate.expected_at_s, backup_s, request.due_at_s, is_doubtful, sim.env.now_s
-    )
 
 
 # ---------------------------------------------------------------- all waiting requests
@@ -351,12 +361,12 @@ def _may_decide(sim: SimState, request: SimulatedRequest) -> bool:
         has_server |= sim.hops[hop].heartbeat.is_reachable
         may_return |= _may_return(sim.hops[hop], now_s)
         for tier in range(EDGE, CLOUD + 1):
-            if hops.has_server(sim.hops[hop], tier) and _has_open_window(sim, hop, tier):
+            if hops.has_server(sim.hops[hop], tier) and _has_open_window(sim, request, hop, tier):
                 return True
 
     if not _has_idle_worker(sim, request.node):
         return False
-    backup_s = failover.estimate_backup_s(sim, request)
+    backup_s = safety_net.estimate_fastest_s(sim, request)
     return not may_return or is_device_fast_enough(
         backup_s, request.due_at_s - now_s, sim.env.constants.deadline_s, has_server
     )
@@ -364,10 +374,10 @@ def _may_decide(sim: SimState, request: SimulatedRequest) -> bool:
 
 def _may_start(sim: SimState, attempt: SimulatedAttempt) -> bool:
     top = attempts.get_top(sim, attempt)
-    return (
+    return safety_net.admits(sim, attempt) and (
         _has_idle_worker(sim, attempt.node)
         if top == DEVICE
-        else _has_open_window(sim, attempt.hop, top)
+        else _has_open_window(sim, sim.requests[attempt.request], attempt.hop, top)
     )
 
 
@@ -375,7 +385,7 @@ def _has_idle_worker(sim: SimState, node: int) -> bool:
     return sim.nodes[node].num_wanted < sim.nodes[node].cores
 
 
-def _has_open_window(sim: SimState, index: int, tier: int) -> bool:
+def _has_open_window(sim: SimState, request: SimulatedRequest, index: int, tier: int) -> bool:
     hop = sim.hops[index]
     if _awaits_downlink(sim, hop) or _is_link_stuck(sim, index) or not hop.heartbeat.is_reachable:
         return False
@@ -384,7 +394,8 @@ def _has_open_window(sim: SimState, index: int, tier: int) -> bool:
     if hop.first_attempt == NONE:
         return True
 
-    share = link_share = local_s = 0.0
+    share = link_share = 0.0
+    local_s = safety_net.estimate_lead_s(sim, request)
     place = hop.first_attempt
     while place != NONE:
         attempt = sim.attempts[place]

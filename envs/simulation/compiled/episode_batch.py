@@ -31,6 +31,7 @@ from drlctl.envs.simulation.compiled.observation import (
     MAY_SEND,
     OF_JOB,
     PRICES,
+    RESERVE,
     SIZE,
 )
 from drlctl.envs.simulation.compiled.quantities import EndedBatch, EndedQuantities
@@ -50,6 +51,7 @@ from drlctl.envs.simulation.compiled.state import (
     pack_records,
 )
 from drlctl.runtime.core.device.routes import UNKNOWN_LINK
+from drlctl.runtime.core.reserve import Claim
 from drlctl.runtime.errors import InvalidDecision
 from drlctl.runtime.messages import TauSpec
 
@@ -103,6 +105,7 @@ class EpisodeBatch:
                     "hops",
                     "timers",
                     "size_errors",
+                    "encodings_s",
                     "rates",
                     "arrivals",
                     "background_s",
@@ -115,6 +118,8 @@ class EpisodeBatch:
             transfers=np.zeros((num_envs, num_hops, FIRST_SIZE), make_dtype(NumberedTransfer)),
             demands=setup.demands,
             backups_s=setup.backups_s,
+            rungs=setup.rungs.copy(),
+            claims=np.zeros(min(topology.max_in_flight, self.num_requests), make_dtype(Claim)),
             time_factors=np.array(setup.profile.speed_trace.time_factors, float),
         )
 
@@ -131,15 +136,19 @@ class EpisodeBatch:
         # Devices, nodes and timers start alike in all environments. Taking their only row N times
         # makes N copies.
         only_row = self._zeros
+        by_payload = (
+            self.num_envs,
+            len(pool.devices),
+            max(self.setup.demands["size_key"].max(), 0) + 1,
+        )
         self.sims = self.sims._replace(
             envs=pool.envs[links],
             devices=_take_rows(pool.devices[None], only_row),
             nodes=_take_rows(pool.nodes[None], only_row),
             hops=_take_rows(pool.hops, links),
             timers=_take_rows(self._timers[None], only_row),
-            size_errors=np.zeros(
-                (self.num_envs, len(pool.devices), max(self.setup.demands["size_key"].max(), 0) + 1)
-            ),
+            size_errors=np.zeros(by_payload),
+            encodings_s=np.zeros(by_payload),
             rates=pool.rates,
             arrivals=pool.arrivals.ravel(),
             background_s=pool.background_s,
@@ -190,6 +199,8 @@ class EpisodeBatch:
             raw.prices = rows[PRICES:MAY_SEND]
             # A device without traffic left is kept from sending, as by a privacy limit.
             raw.max_similarity = rows[MAY_SEND]
+        if rows[RESERVE].any():
+            raw.reserve = rows[RESERVE:OF_JOB]
         if not setup.profile.has_cloud:
             _hide_cloud(raw)
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 
-from drlctl.envs.simulation.compiled import attempts, hops, pipeline, workers
+from drlctl.envs.simulation.compiled import attempts, hops, pipeline, safety_net
 from drlctl.envs.simulation.compiled.state import (
     CLOUD,
     DEVICE,
@@ -18,7 +18,6 @@ from drlctl.envs.simulation.compiled.state import (
     SimulatedRequest,
 )
 from drlctl.runtime.core.device.failover import MAX_SENDS
-from drlctl.runtime.core.latency import choose_backup
 from drlctl.runtime.core.peers import heartbeat
 
 
@@ -50,9 +49,9 @@ def add_options(sim: SimState, request: SimulatedRequest) -> None:
         and not is_broken
         and _is_feeding_server(sim, request.node)
     )
-    if not (uses_device or would_block) and sim.backups_s[-1] < math.inf:
+    if not (uses_device or would_block or request.is_insured) and sim.backups_s[-1] < math.inf:
         attempts.allocate(
-            sim, request, request.node, _choose_backup_path(sim, request), request.hop
+            sim, request, request.node, safety_net.choose_backup_path(sim, request), request.hop
         )
     if num_sent < MAX_SENDS and not is_running:
         for hop in hops.list_node_hops(sim, request.node):
@@ -69,17 +68,6 @@ def _is_feeding_server(sim: SimState, node: int) -> bool:
                 return True
             place = sim.attempts[place].following
     return False
-
-
-def _choose_backup_path(sim: SimState, request: SimulatedRequest) -> int:
-    # `backups_s` are times of the usual device without decoding, so the other two times are
-    # converted.
-    slowdown = _estimate_slowdown(sim, request)
-    wait_s = workers.estimate_wait_s(sim, request.node, request.due_at_s) / slowdown
-    wait_s += attempts.estimate_decode_s(sim, DEVICE, request.more_bytes)
-    return sim.env.constants.first_backup + choose_backup(
-        sim.backups_s, wait_s, (request.due_at_s - sim.env.now_s) / slowdown
-    )
 
 
 def _choose_server_path(sim: SimState, request: SimulatedRequest, index: int) -> int:
@@ -106,18 +94,6 @@ def _choose_server_path(sim: SimState, request: SimulatedRequest, index: int) ->
     if has_edge:
         return request.exit_path if has_cloud else decided.edge_path
     return decided.cloud_path if has_cloud else NONE
-
-
-def estimate_backup_s(sim: SimState, request: SimulatedRequest) -> float:
-    """The time of a request's fastest backup, without waiting."""
-    return _estimate_slowdown(sim, request) * (
-        sim.backups_s[-1] + attempts.estimate_decode_s(sim, DEVICE, request.more_bytes)
-    )
-
-
-def _estimate_slowdown(sim: SimState, request: SimulatedRequest) -> float:
-    node = sim.nodes[request.node]
-    return workers.estimate_slowdown(node, sim.env.now_s) * node.time_factor
 
 
 def suspect(sim: SimState, request: SimulatedRequest) -> None:

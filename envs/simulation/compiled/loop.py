@@ -133,11 +133,14 @@ def get_sim(sims: SimStates, index: int) -> SimState:
         sims.jobs[index],
         sims.transfers[index],
         sims.size_errors[index],
+        sims.encodings_s[index],
         sims.rates,
         sims.demands,
         sims.arrivals,
         sims.background_s,
         sims.backups_s,
+        sims.rungs,
+        sims.claims,
         sims.time_factors,
     )
 
@@ -245,6 +248,7 @@ def _fork(sim: SimState, fork: SimState) -> float:
         _copy(sim.transfers[hop], fork.transfers[hop], sim.hops[hop].num_transfers)
     for node in range(len(sim.devices)):
         _copy(sim.size_errors[node], fork.size_errors[node], len(sim.size_errors[node]))
+        _copy(sim.encodings_s[node], fork.encodings_s[node], len(sim.encodings_s[node]))
 
     fork.env.steps.last_s = -math.inf  # the training job counts as over
     fork.env.next_arrival = len(sim.arrivals) - 1  # its time is infinite

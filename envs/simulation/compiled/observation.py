@@ -13,7 +13,7 @@ import math
 from collections.abc import MutableSequence
 
 from drlctl.envs.observation_batch import RAW_FIELDS
-from drlctl.envs.simulation.compiled import dispatcher, hops, routing, workers
+from drlctl.envs.simulation.compiled import dispatcher, hops, routing, safety_net, workers
 from drlctl.envs.simulation.compiled.estimator import HopLoad
 from drlctl.envs.simulation.compiled.state import (
     NONE,
@@ -39,8 +39,8 @@ from drlctl.runtime.energy.radio import LONGEST_IDLE_S
     UPLINK_SPREAD, MEAN_UPLINK_RATE, MEAN_GAP, RECENT_GAP,
 ) = range(len(RAW_FIELDS))  # fmt: skip
 """Row indices of an observation, in the order of RAW_FIELDS."""
-CONTENTION, MACHINES, PRICES, MAY_SEND, OF_JOB, SIZE = (
-    len(RAW_FIELDS) + before for before in (0, 5, 9, 12, 13, 15)
+CONTENTION, MACHINES, PRICES, MAY_SEND, RESERVE, OF_JOB, SIZE = (
+    len(RAW_FIELDS) + before for before in (0, 5, 9, 12, 13, 15, 17)
 )
 """The first rows of the groups that follow RAW_FIELDS, and the number of all rows.
 
@@ -49,6 +49,7 @@ CONTENTION, MACHINES, PRICES, MAY_SEND, OF_JOB, SIZE = (
     MACHINES     the time factors of edge and device, then their cores
     PRICES       the prices that the goals put on a miss, a byte and a joule
     MAY_SEND     1 unless the traffic budget is used up
+    RESERVE      `reserve_s` and `spare_s` of an insured request
     OF_JOB       of a training job: the seconds of local steps that are left in this round, and the
                  unacknowledged bytes of the update
 """
@@ -88,6 +89,9 @@ def observe(sim: SimState, request: SimulatedRequest, raw: MutableSequence[float
         hops.update_accounts(sim, node)
     )
     raw[MAY_SEND] = not accounts.is_used_up(state.balance.traffic)
+    if request.is_insured:
+        raw[RESERVE] = request.claim.reserve_s
+        raw[RESERVE + 1] = safety_net.find_spare_s(sim, request)
     raw[OF_JOB] = workers.compute_steps_left_s(env)
     raw[OF_JOB + 1] = update_bytes
 

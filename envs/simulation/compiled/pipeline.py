@@ -23,6 +23,7 @@ from drlctl.envs.simulation.compiled.state import (
     NONE,
     REFUSAL,
     RESULT,
+    UPLINK,
     UPSTREAM,
     WORK,
     SimState,
@@ -72,6 +73,9 @@ def on_computed(sim: SimState, attempt: SimulatedAttempt) -> None:
         return
     _unbind(sim, attempt)
     send(sim, attempt)
+    has_only_encoded = attempt.tier == DEVICE and not demand.has_stages[DEVICE]
+    if has_only_encoded and attempt.state == UPSTREAM and demand.size_key[UPLINK] != NONE:
+        sim.encodings_s[attempt.node][demand.size_key[UPLINK]] = attempt.busy_s
 
 
 def send(sim: SimState, attempt: SimulatedAttempt) -> None:

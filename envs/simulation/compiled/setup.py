@@ -3,7 +3,7 @@
 Actions are indices into the cost model's decisions. Arrays have an entry for each exit path
 (envs/cost/exit_paths.py). An action and an example determine the exit path (`find_exit_paths`),
 because the profile has the exit of each example. The exit paths of the device's backup decisions
-(runtime/core/device/failover.py) follow those of the actions, and then come those of actions that
+(runtime/core/device/backups.py) follow those of the actions, and then come those of actions that
 are moved to one server.
 
 A demand is what an exit path needs: computing time on each tier, and bytes on each link. On the
@@ -22,13 +22,14 @@ from drlctl.envs.cost.model import CostModel, build_cost_model
 from drlctl.envs.cost.training_job import build_training_job
 from drlctl.envs.scenario import Scenario
 from drlctl.envs.simulation.compiled.demands import build_demands, move_to_servers
-from drlctl.envs.simulation.compiled.state import Constants
+from drlctl.envs.simulation.compiled.state import Constants, pack_records
 from drlctl.envs.simulation.manifests import build_tier_manifests
 from drlctl.envs.simulation.variation import compute_background_job_s
 from drlctl.runtime.artifacts.losses import DEFAULT_AGREEMENT
 from drlctl.runtime.artifacts.manifest import Manifest
-from drlctl.runtime.core.device.failover import list_backup_decisions
+from drlctl.runtime.core.device.backups import list_backup_decisions, rate_decision
 from drlctl.runtime.core.device.routes import compute_cloud_time_factor
+from drlctl.runtime.core.reserve import Rung
 from drlctl.runtime.errors import InvalidConfig, InvalidProfile
 from drlctl.runtime.messages import TIERS, Decision, Pin
 from drlctl.runtime.profiling.profile import Profile
@@ -66,6 +67,7 @@ class Setup:
         if pin is not None and pin.backup is not None:
             backups = (manifest.decide_on_device(*pin.backup),)
         self.backups_s = np.array([manifest.expected_s(decision, "device") for decision in backups])
+        self.rungs = pack_records([Rung(0.0, rate_decision(manifest, each)) for each in backups])
 
         # Infinite if the profile has no times for the device.
         runnable = backups if self.backups_s.max() < np.inf else ()
@@ -160,6 +162,7 @@ def _build_constants(
         idle_after_s=topology.idle_after_s,
         has_prices=scenario.goals.has_prices,
         hedge=topology.hedge,
+        may_degrade=scenario.allowance.has_degradation and pin is None,
         is_pinned=pin is not None,
         pin_timeout_s=pin.timeout_s if pin is not None and pin.backup else np.inf,
         result_bytes=profile.result_bytes,

@@ -30,6 +30,7 @@ from drlctl.runtime.core.peers.link_estimate import (
     LinkEstimate,
     Transfer,
 )
+from drlctl.runtime.core.reserve import Claim, NetState, Rung
 from drlctl.runtime.core.routes import Route, Router
 from drlctl.runtime.energy.model import NO_STATES, RadioStates
 from drlctl.runtime.transport.tcp_model import Line, RateTrace
@@ -85,6 +86,8 @@ class Constants:
     has_prices: bool
     """Whether goals add prices to the cost, so that devices keep accounts."""
     hedge: bool
+    may_degrade: bool
+    """Whether devices insure their requests, and wait for better responses."""
     is_pinned: bool
     """Whether all decisions have a `Pin`, which turns off failover."""
     pin_timeout_s: float
@@ -134,6 +137,9 @@ class Demand:
     has_stages: Annotated[list[bool], 3]
     reference_s: Annotated[list[float], 3]
     """These three are fields of `Plan` (runtime/core/node_spec.py)."""
+    is_lossy: bool
+    agreement: float
+    """The result of `rate_decision` (runtime/core/device/backups.py)."""
     gets_file: Annotated[list[bool], 3]
     expected_bytes: Annotated[list[float], 2]
     size_key: Annotated[list[int], 2]
@@ -197,7 +203,12 @@ class SimulatedRequest:
     is_asked: bool
     """Whether the device waits for the agent's decision."""
     timer_at_s: float
-    hedge_at_s: float
+    risk_at_s: float
+    is_insured: bool
+    claim: Claim
+    """Its part of the device's reserve, while it is insured."""
+    kept: int
+    """The attempt with its best response so far, while a better one may be on time; else NONE."""
     uplink_bytes: int
     is_answered: bool
     duration_s: float
@@ -525,6 +536,10 @@ class DeviceState:
     num_questions: int = 0
     retry_at_s: float = math.inf
     """When a link will have room for a waiting attempt."""
+    num_insured: int = 0
+    backup_at_s: float = math.inf
+    """While requests are insured, when the first needs its backup."""
+    net: NetState = field(default_factory=NetState)
     num_uncharged: int = 0
     """Heartbeats of the present event whose radio energy is not charged yet."""
     arrivals_per_s: float = 0.0
@@ -605,12 +620,18 @@ class SimState(NamedTuple):
 
     The values are bytes above `Demand.expected_bytes`.
     """
+    encodings_s: list[MutableSequence[float]]
+    """For each device and each such payload, the time of the last job that has only encoded it."""
     rates: Sequence[float]
     demands: Sequence[Demand]
     arrivals: Sequence[SampledArrival]
     background_s: Sequence[float]
     backups_s: Sequence[float]
     """The usual device's time for each backup decision, from the most accurate to the fastest."""
+    rungs: Sequence[Rung]
+    """The same backups, with their times for one request. safety_net.py overwrites those."""
+    claims: MutableSequence[Claim]
+    """Room for the claims of one device, which safety_net.py overwrites."""
     time_factors: Sequence[Sequence[float]]
     """Those of the profile's `speed_trace`."""
 
@@ -632,11 +653,14 @@ class SimStates(NamedTuple):
     jobs: Any
     transfers: Any
     size_errors: Any
+    encodings_s: Any
     rates: Any
     demands: Any
     arrivals: Any
     background_s: Any
     backups_s: Any
+    rungs: Any
+    claims: Any
     time_factors: Any
 
 

@@ -19,8 +19,8 @@ from collections.abc import Container
 from msgspec.structs import replace
 
 from drlctl.runtime.artifacts.losses import Allowance
+from drlctl.runtime.core.device.backups import list_backup_decisions
 from drlctl.runtime.core.device.degradation import LossLimiter
-from drlctl.runtime.core.device.failover import list_backup_decisions
 from drlctl.runtime.core.device.request import DeviceRequest
 from drlctl.runtime.core.estimator import NOTHING_AHEAD, WorkAhead
 from drlctl.runtime.core.latency import SAFETY_SHARE, is_safe

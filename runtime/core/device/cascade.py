@@ -163,7 +163,7 @@ def escalate(request: DeviceRequest) -> None:
     request.computed = request.response = request.prediction = None
     request.losses = ""
     request.options = []
-    request.hedge_at_s = math.inf
+    request.risk_at_s = math.inf
     request.wants_exact = True
 
 

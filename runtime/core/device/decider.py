@@ -8,9 +8,9 @@ from __future__ import annotations
 
 from msgspec.structs import replace
 
+from drlctl.runtime.core.device.backups import decide_device_only
 from drlctl.runtime.core.device.cascade import CascadeThresholds
 from drlctl.runtime.core.device.degradation import LossLimiter
-from drlctl.runtime.core.device.failover import decide_device_only
 from drlctl.runtime.core.device.request import DeviceRequest, check_decision
 from drlctl.runtime.core.machine import NodeMachine
 from drlctl.runtime.core.policy import DevicePolicy, Fallback

@@ -103,9 +103,17 @@ class LossLimiter:
         is_audit = not request.sender
         is_experiment = request.caller.has_episode and self._node.is_on_site
         if goals.degrade and request.response is not None and not is_audit and not is_experiment:
-            is_degraded = request in self._holders and bool(request.losses)
+            is_degraded = request in self._holders and _may_be_degraded(request)
             accounts.count_response(self._ledger.balance, is_degraded=is_degraded)
             if is_degraded and goals.max_degraded < 1:
                 self._ledger.has_news = True  # save it, so that a power cut does not renew the cap
 
         self._holders.discard(request)
+
+
+def _may_be_degraded(request: DeviceRequest) -> bool:
+    """Whether a response is lossy, other than by a choice that the owner allows at any time."""
+    computed = request.computed
+    if not request.losses or computed is None or computed.is_first_step:
+        return bool(request.losses)
+    return request.hosted.classify(computed.plan.decision) >= LossLevel.DEGRADED

@@ -15,6 +15,7 @@ runs is up to the policy.
    (lag_guard.py).
 4. Late work comes last, and does not count against the credits of other work. It uses only an idle
    link (late_throttle.py).
+5. No attempt takes the time that the device keeps for backups (safety_net.py).
 
 Sources: Ousterhout et al., Sparrow, SOSP 2013 (1); Cho et al., Breakwater, OSDI 2020 (2); Gujarati
 et al., Clockwork, OSDI 2020 (3).
@@ -29,14 +30,15 @@ from operator import attrgetter
 
 from drlctl.runtime.core.accounts import is_used_up
 from drlctl.runtime.core.admission import ROUNDING_S, fits_queue, refuse_if_late
+from drlctl.runtime.core.device.backups import Backups
 from drlctl.runtime.core.device.borrowing import Borrowing
-from drlctl.runtime.core.device.failover import Failover
 from drlctl.runtime.core.device.lag_guard import LagGuard, is_long_lag
 from drlctl.runtime.core.device.late_throttle import LateThrottle
 from drlctl.runtime.core.device.ledger import Ledger
 from drlctl.runtime.core.device.request import DeviceRequest
+from drlctl.runtime.core.device.safety_net import SafetyNet
 from drlctl.runtime.core.estimator import WorkAhead
-from drlctl.runtime.core.latency import STALL_S, choose_hedge_at_s, is_device_fast_enough, is_safe
+from drlctl.runtime.core.latency import STALL_S, is_device_fast_enough, is_safe
 from drlctl.runtime.core.machine import NodeMachine
 from drlctl.runtime.core.node_spec import DEVICE
 from drlctl.runtime.core.peers import heartbeat
@@ -83,11 +85,11 @@ It is small because in overload most of the queue is late, and each event would 
 UNREACHABLE = Failed("peer_lost", "the device reaches no upstream node")
 _PRIORITY = attrgetter("is_late", "due_at_s", "request_id")
 
-_KnownCredits = dict[tuple[Peer | None, int, bool, float], bool]
+_KnownCredits = dict[tuple[Peer | None, int, bool, float, bool], bool]
 """Remembers which machines have a credit, during one scan of a tenant's queue.
 
-The key is the peer, the tier, whether the request is late, and its deadline. The entries hold only
-until an attempt starts.
+The key is the peer, the tier, whether the request is late, its deadline, and whether it is
+uninsured. The entries hold only until an attempt starts.
 """
 
 
@@ -95,7 +97,12 @@ class Dispatcher:
     """Holds a device's waiting requests, and their timers."""
 
     def __init__(
-        self, node: NodeMachine, failover: Failover, ledger: Ledger, borrowing: Borrowing
+        self,
+        node: NodeMachine,
+        backups: Backups,
+        net: SafetyNet,
+        ledger: Ledger,
+        borrowing: Borrowing,
     ) -> None:
         self._borrowing = borrowing
         self.queues: dict[str, list[DeviceRequest]] = {}
@@ -113,7 +120,8 @@ class Dispatcher:
         self._late_throttle = LateThrottle()
         self._node = node
         self._pipeline = node.pipeline
-        self._failover = failover
+        self._backups = backups
+        self._net = net
         self._ledger = ledger
         node.pipeline.may_send = self._is_within_limits
 
@@ -155,7 +163,7 @@ class Dispatcher:
         else:
             ahead = self.sum_waiting(request, peer)
             self._pipeline.estimator.update(attempt, peer, at_s, ahead)
-            request.hedge_at_s = self._choose_hedge_at_s(request, attempt, peer, at_s)
+            request.risk_at_s = self._net.choose_risk_at_s(request, attempt, peer, at_s)
             self._await_credit(request, [attempt], at_s)
 
     def _needs_no_credit(self, attempt: Attempt, at_s: float) -> bool:
@@ -164,7 +172,8 @@ class Dispatcher:
             return False
         if not self._node.spec.tenancy.admission:
             return True
-        return fits_queue(attempt.estimate, attempt.request.due_at_s, at_s)
+        fits = fits_queue(attempt.estimate, attempt.request.due_at_s, at_s)
+        return fits and self._net.admits(attempt, at_s)
 
     def _may_skip_queue(
         self, request: DeviceRequest, attempt: Attempt, peer: Peer | None, at_s: float
@@ -191,7 +200,8 @@ class Dispatcher:
             if not is_on_time:
                 continue
             peer = peers.find(option.route)
-            if option.plan.top == DEVICE or self._may_start(request, option, peer, {}, at_s):
+            is_backup = option.plan.top == DEVICE and self._net.admits(option, at_s)
+            if is_backup or self._may_start(request, option, peer, {}, at_s):
                 self._start(request, option, peer, at_s)
                 return
 
@@ -201,6 +211,14 @@ class Dispatcher:
             if option.plan.top > DEVICE and may_return(peers.find(option.route), at_s)
         ]
         self._await_credit(request, [*request.options, *waiting], at_s)
+
+    def start_backup(self, request: DeviceRequest, at_s: float) -> None:
+        """Start the backup of an insured request, unless it would be late. Offloads go on."""
+        backup = self._net.make_backup(request, at_s)
+        self._net.release(request)
+        if self._pipeline.estimator.update(backup, None, at_s).expected_at_s <= request.due_at_s:
+            request.options = [each for each in request.options if each.plan.top > DEVICE]
+            self._pipeline.start(backup, None, at_s)
 
     def forget(self, request: DeviceRequest) -> None:
         """Take a request out of its queue, and stop its timer."""
@@ -244,9 +262,9 @@ class Dispatcher:
         request.options = [option for option in options if at_s < self._find_last_start_s(option)]
         if request.options:
             last_starts_s = map(self._find_last_start_s, request.options)
-            self._enqueue(request, until_s=min(request.hedge_at_s, *last_starts_s))
+            self._enqueue(request, until_s=min(request.risk_at_s, *last_starts_s))
         else:
-            self.timers[request] = request.hedge_at_s
+            self.timers[request] = request.risk_at_s
 
     def _find_last_start_s(self, attempt: Attempt) -> float:
         """The last moment at which an attempt may start."""
@@ -261,19 +279,20 @@ class Dispatcher:
     def _start(
         self, request: DeviceRequest, attempt: Attempt, peer: Peer | None, at_s: float
     ) -> None:
-        """Start an attempt, and drop the other options. An offload gets a timer for hedging."""
+        """Start an attempt, and drop the other options. An offload gets a timer for its risk."""
         request.options = []
-        request.hedge_at_s = math.inf
-        if attempt.plan.top > DEVICE and peer is not None:
-            obstacle = self._find_obstacle(peer)
-            if obstacle is not None:
-                request.attempts.append(attempt)
-                self._pipeline.end(attempt, obstacle, at_s)
-                return
+        request.risk_at_s = math.inf
+        server = peer if attempt.plan.top > DEVICE else None
+        if server is not None and (obstacle := self._find_obstacle(server)) is not None:
+            request.attempts.append(attempt)
+            self._pipeline.end(attempt, obstacle, at_s)
+            return
 
-            request.hedge_at_s = self._choose_hedge_at_s(request, attempt, peer, at_s)
-            self.timers[request] = request.hedge_at_s
-            self._late_throttle.note_offload(attempt, peer.connection.num_others, at_s)
+        self._net.note_start(request, attempt, at_s)
+        if server is not None:
+            request.risk_at_s = self._net.choose_risk_at_s(request, attempt, peer, at_s)
+            self.timers[request] = request.risk_at_s
+            self._late_throttle.note_offload(attempt, server.connection.num_others, at_s)
 
         self._pipeline.start(attempt, peer, at_s)
 
@@ -296,31 +315,6 @@ class Dispatcher:
         if request.submit.decision is not None:
             return True  # a client's own decision may be lossy
         return request.hosted.classify(decision) < LossLevel.FORBIDDEN
-
-    def _choose_hedge_at_s(
-        self, request: DeviceRequest, attempt: Attempt, peer: Peer | None, at_s: float
-    ) -> float:
-        """When an offload counts as at risk, so that its request may get a second attempt.
-
-        That is usually halfway between its expected response and the last moment at which the
-        device could still compute the request itself. It is never for an attempt on the device.
-        A pinned decision has its own timeout.
-        """
-        if peer is None or attempt.plan.top == DEVICE:
-            return math.inf
-        if (pin := attempt.plan.decision.pin) is not None:
-            return max(at_s, request.arrived_at_s + pin.timeout_s) if pin.backup else math.inf
-
-        backup_s = self._failover.estimate_backup_s(request, at_s)
-        up = peer.connection
-        shares_congested_link = up.is_congested and up.num_others > 0
-        return choose_hedge_at_s(
-            attempt.estimate.expected_at_s,
-            backup_s,
-            request.due_at_s,
-            is_doubtful=up.heartbeat.is_unconfirmed or shares_congested_link,
-            at_s=at_s,
-        )
 
     # ------------------------------------------------------------ all waiting requests
 
@@ -477,9 +471,9 @@ class Dispatcher:
         if not any(may_return(peer, at_s) for peer in routes):
             return True
 
-        backup_s = self._failover.estimate_backup_s(request, at_s)
+        backup_s = self._backups.estimate_fastest_s(request, at_s)
         has_server = any(peer.connection.takes_work for peer in routes)
-        if not has_server and not self._failover.has_backup(request):
+        if not has_server and not self._backups.has_any(request):
             return True  # it fails at once, so that its client can do something else
 
         left_s = request.due_at_s - at_s
@@ -493,7 +487,9 @@ class Dispatcher:
         known: _KnownCredits,
         at_s: float,
     ) -> bool:
-        """Whether an attempt's last machine has a credit, and the late throttle lets it pass."""
+        """Whether an attempt's last machine has a credit, and the net and the throttle agree."""
+        if not self._net.admits(attempt, at_s):
+            return False
         if attempt.plan.top == DEVICE:
             return self._has_credit(request, None, DEVICE, known, at_s)
         if peer is None:
@@ -532,7 +528,7 @@ class Dispatcher:
             if not peer.attempts and not up.is_congested:
                 return up.takes_work
 
-        key = peer, tier, request.is_late, request.deadline_s
+        key = peer, tier, request.is_late, request.deadline_s, request.claim is None
         if key not in known:
             if peer is None:
                 known[key] = self._has_idle_worker(request, at_s)
@@ -577,17 +573,20 @@ class Dispatcher:
         downlink_share = sum([each.estimate.link_share for each in ahead])
         if downlink_share >= 1:
             return False
-        return self._has_uplink_room(up, ahead, at_s)
+        return self._has_uplink_room(request, up, ahead, at_s)
 
-    def _has_uplink_room(self, up: Connection, ahead: list[Attempt], at_s: float) -> bool:
+    def _has_uplink_room(
+        self, request: DeviceRequest, up: Connection, ahead: list[Attempt], at_s: float
+    ) -> bool:
         """Whether the uplink is about to run out of data, and no acknowledgement is overdue.
 
         If it still has too much to send, a timer is set.
         """
         link = up.view_link(at_s)
         # With a partitioned model, the device computes its part of the next attempt while the link
-        # is still busy.
+        # is still busy. An insured request may also have to encode its input.
         local_s = max([each.estimate.local_s for each in ahead])
+        local_s = max(local_s, self._net.estimate_lead_s(request))
         wait_s = link.outstanding_bytes / link.rate_bytes_per_s - local_s
         lead_s = compute_lead_s(up.estimate)
         if wait_s > lead_s:

@@ -3,15 +3,16 @@
 The dispatcher starts the fastest of them.
 
     backup          the device computes the request itself, with a faster variant or exit if the
-                    owner allows that loss
+                    owner allows that loss; safety_net.py chooses it
     other server    the same decision on another route, or on the same one when its lost server is
                     back
     other tier      the cloud in place of an edge that has had an error, and the edge in place of a
                     cloud that is full, broken or lost
 
-A request is on at most one route at a time, and a backup may run beside that (a hedged request).
-The first response cancels the other attempt. There are a few special cases:
+A request is on at most one route at a time, and a backup may run beside that. There are a few
+special cases:
 
+- An insured request gets its backup from the safety net, whatever else it tries.
 - A request that the policy keeps on the device goes to one server if its computation fails, and if
   its privacy limit allows that.
 - A pinned request gets no further attempt, except the backup that its `Pin` names. A request that
@@ -24,16 +25,15 @@ The first response cancels the other attempt. There are a few special cases:
 
 from __future__ import annotations
 
-import math
 from collections.abc import Container, Iterator, Mapping, Sequence
 
 from msgspec.structs import replace
 
-from drlctl.runtime.artifacts.losses import DEFAULT_ALLOWANCE, Allowance, estimate_agreement
 from drlctl.runtime.artifacts.manifest import Manifest
+from drlctl.runtime.core.device.backups import Backups
 from drlctl.runtime.core.device.degradation import LossLimiter
-from drlctl.runtime.core.device.request import DeviceRequest
-from drlctl.runtime.core.latency import choose_backup
+from drlctl.runtime.core.device.request import ON_DEVICE, DeviceRequest
+from drlctl.runtime.core.device.safety_net import SafetyNet
 from drlctl.runtime.core.machine import NodeMachine
 from drlctl.runtime.core.node_spec import CLOUD, DEVICE, EDGE, Plan
 from drlctl.runtime.core.peers import heartbeat
@@ -41,16 +41,9 @@ from drlctl.runtime.core.peers.table import Peer
 from drlctl.runtime.core.pipeline import needs_worker
 from drlctl.runtime.core.request import Attempt, Failed, Response
 from drlctl.runtime.messages import TIERS, Decision, Status
-from drlctl.runtime.messages.common import LossLevel
 from drlctl.runtime.transport.codecs.payload import IDENTITY
 
 # The tuning constants are judgements, and do not come from measurements.
-LEAST_ACCURACY_SHARE = 0.8
-"""A backup is at least this accurate, relative to the best variant.
-
-That usually admits quantised variants and late exits, and rules out those that would trade a late
-response for one that is often wrong. Graceful degradation has its own limit instead.
-"""
 MAX_SENDS = 2
 """The most attempts of a request on servers.
 
@@ -59,80 +52,21 @@ left.
 """
 REFUSALS = ("overload", "deadline")
 """The statuses of attempts that have failed for lack of time or room, and not by an error."""
-ON_DEVICE = ("queued", "computing")
-"""The states of an attempt while the device works on it."""
-
-
-def decide_device_only(manifest: Manifest) -> Decision:
-    """The decision for the full variant on the device, with the last exit."""
-    return manifest.decide_on_device(manifest.full_variant, len(manifest.exit_ends) - 1)
-
-
-def list_backup_decisions(
-    manifest: Manifest,
-    allowance: Allowance = DEFAULT_ALLOWANCE,
-    max_loss: LossLevel = LossLevel.DEGRADED,
-    absent: Container[str] = (),
-) -> tuple[Decision, ...]:
-    """List the allowed variants and exits on the device, from the most accurate to the fastest.
-
-    Each is faster than the one before. If none is allowed, the only backup is the full model.
-
-    Args:
-        manifest: The model.
-        allowance: The lossy choices that the owner permits.
-        max_loss: The highest level of loss that the request accepts.
-        absent: The variants that do not fit the device's memory.
-    """
-    accuracies = _list_accuracies(manifest, allowance, max_loss, absent)
-    times_s = {decision: manifest.expected_s(decision, "device") for decision in accuracies}
-    usable = [decision for decision in accuracies if times_s[decision] < math.inf]
-    if not usable:
-        return (decide_device_only(manifest),)
-
-    degraded = {each for each in usable if allowance.classify(manifest, each) == LossLevel.DEGRADED}
-    best, *others = sorted(
-        usable, key=lambda each: (each in degraded, -accuracies[each], times_s[each])
-    )
-    least_accuracy = LEAST_ACCURACY_SHARE * accuracies[best]
-
-    backups = [best]
-    for decision in others:
-        is_accurate = decision in degraded or accuracies[decision] >= least_accuracy
-        if is_accurate and times_s[decision] < times_s[backups[-1]]:
-            backups.append(decision)
-    return tuple(backups)
-
-
-def _list_accuracies(
-    manifest: Manifest, allowance: Allowance, max_loss: LossLevel, absent: Container[str]
-) -> dict[Decision, float]:
-    """The accuracy of each allowed decision on the device.
-
-    That is its agreement with the full model where the build has measured one, or else its
-    validation accuracy.
-    """
-    accuracies = {}
-    for name, info in sorted(manifest.variants.items()):
-        for exit, accuracy in enumerate(info.accuracy.get("validation", ())):
-            decision = manifest.decide_on_device(name, exit)
-            if name not in absent and allowance.classify(manifest, decision) <= max_loss:
-                agreement = estimate_agreement(manifest, decision)
-                accuracies[decision] = agreement if agreement else accuracy
-    return accuracies
 
 
 class Failover:
     """Lists the further attempts of a device's requests.
 
-    If `hedges` is false, they get one only after an error or a lost server.
+    If the safety net is off, they get one only after an error or a lost server.
     """
 
-    def __init__(self, node: NodeMachine, limiter: LossLimiter) -> None:
-        self.hedges = True
+    def __init__(
+        self, node: NodeMachine, backups: Backups, net: SafetyNet, limiter: LossLimiter
+    ) -> None:
         self._node = node
         self._limiter = limiter
-        self._backups: dict[tuple[str, Allowance, LossLevel, tuple[str, ...]], list[Plan]] = {}
+        self._backups = backups
+        self._net = net
 
     def list_options(
         self, request: DeviceRequest, tried: Sequence[Attempt], at_s: float
@@ -157,7 +91,7 @@ class Failover:
 
         options = []
         if self._may_run_backup(request, tried):
-            options.append(self._make_backup(request, at_s))
+            options.append(self._net.make_backup(request, at_s))
         if _may_send_again(request, tried):
             options += self._list_servers(request, first.plan, tried)
         return options
@@ -173,7 +107,7 @@ class Failover:
         hosted = request.hosted
         backup = hosted.manifest.decide_on_device(*pin.backup)
         is_allowed = hosted.classify(backup) <= self._limiter.find_max_loss(request)
-        if not is_allowed or not self.can_compute(request, backup.variant):
+        if not is_allowed or not self._backups.can_compute(request, backup.variant):
             return []
 
         plan = hosted.plan(replace(backup, pin=pin))
@@ -187,11 +121,11 @@ class Failover:
             # The backup has failed too, so the input is probably to blame. It must not open the
             # circuit breaker of yet another server.
             return False
-        return self.hedges or bool(errors)
+        return self._net.is_on or bool(errors)
 
     def _may_run_backup(self, request: DeviceRequest, tried: Sequence[Attempt]) -> bool:
         """Whether the device may start to compute an offloaded request itself."""
-        if _uses_device(tried):
+        if _uses_device(tried) or request.claim is not None:  # the net starts an insured one
             return False
 
         # A request that is merely late must not hold up other partitioned requests.
@@ -199,7 +133,7 @@ class Failover:
         is_merely_late = not any(_has_error(attempt) for attempt in tried)
         if is_partitioned and is_merely_late and self._is_feeding_server():
             return False
-        return self.has_backup(request)
+        return self._backups.has_any(request)
 
     def _list_rescues(self, request: DeviceRequest, tried: Sequence[Attempt]) -> list[Attempt]:
         """The attempts that send the input to a server, after the device has failed on it."""
@@ -233,18 +167,6 @@ class Failover:
             for each in peer.attempts.values()
         )
 
-    def _make_backup(self, request: DeviceRequest, at_s: float) -> Attempt:
-        """An attempt on the device, with the most accurate backup that is fast enough."""
-        scheduler = self._node.scheduler
-        backups = self._get_backups(request)
-        times_s = [scheduler.estimate_s(request, plan, at_s) for plan in backups]
-        wait_s = scheduler.estimate_wait_s(request, at_s)
-        left_s = request.due_at_s - at_s
-
-        plan = backups[choose_backup(times_s, wait_s, left_s)]
-        self._limiter.reserve(request, plan)
-        return Attempt(request, plan)
-
     def _list_servers(
         self, request: DeviceRequest, first: Plan, tried: Sequence[Attempt]
     ) -> Iterator[Attempt]:
@@ -277,7 +199,7 @@ class Failover:
 
     def _may_try_route(self, peer: Peer, failures: Mapping[int, Status]) -> bool:
         """Whether a route is worth an attempt, after these failures of its tiers."""
-        if not self.hedges and not peer.connection.takes_work:
+        if not self._net.is_on and not peer.connection.takes_work:
             return False
         if EDGE not in failures:
             return True
@@ -289,30 +211,7 @@ class Failover:
         routes = self._node.peers.routes
         return not any(other.connection.takes_work for other in routes if other is not peer)
 
-    def estimate_backup_s(self, request: DeviceRequest, at_s: float) -> float:
-        """The time of a request's fastest backup, without waiting."""
-        return self._node.scheduler.estimate_s(request, self._get_backups(request)[-1], at_s)
-
-    def _get_backups(self, request: DeviceRequest) -> list[Plan]:
-        """The plans of a request's backups, from the most accurate to the fastest."""
-        hosted = request.hosted
-        max_loss = self._limiter.find_max_loss(request)
-        absent = self._list_absent(request)
-        key = hosted.key, hosted.allowance, max_loss, absent
-        if key not in self._backups:
-            decisions = list_backup_decisions(hosted.manifest, hosted.allowance, max_loss, absent)
-            self._backups[key] = list(map(hosted.plan, decisions))
-        return self._backups[key]
-
     # ------------------------------------------------------------ what the device cannot compute
-
-    def has_backup(self, request: DeviceRequest) -> bool:
-        """Whether the device can compute a variant that may answer a request."""
-        return self.can_compute(request, self._get_backups(request)[0].decision.variant)
-
-    def can_compute(self, request: DeviceRequest, variant: str) -> bool:
-        """Whether the device is healthy, and holds this variant of a request's model."""
-        return not self._node.is_sick and variant not in self._list_absent(request)
 
     def fit_to_device(
         self, request: DeviceRequest, decided: Attempt, at_s: float
@@ -325,7 +224,7 @@ class Failover:
         if self._node.is_sick:
             return self._bypass_device(request, decided)
 
-        absent = self._list_absent(request)
+        absent = self._backups.list_absent(request)
         if not absent:
             return decided
 
@@ -333,7 +232,7 @@ class Failover:
         needs_absent_variant = plan.has_stages[DEVICE] and plan.decision.variant in absent
         if not needs_absent_variant:
             has_server = any(peer.connection.takes_work for peer in self._node.peers.routes)
-            if has_server or self.has_backup(request) or _is_pinned(request, plan.decision):
+            if has_server or self._backups.has_any(request) or _is_pinned(request, plan.decision):
                 return decided
         return self._replace_absent_variant(request, plan.decision, at_s)
 
@@ -348,8 +247,8 @@ class Failover:
         offloads = self._list_whole_offloads(request, decision)
         if offloads:
             return offloads[0]
-        if self.has_backup(request):
-            return self._make_backup(request, at_s)
+        if self._backups.has_any(request):
+            return self._net.make_backup(request, at_s)
 
         if request.max_similarity < 1:
             obstacle = "the privacy limit or a used-up traffic budget forbids sending the input"
@@ -365,10 +264,6 @@ class Failover:
             return decided
         offloads = self._list_whole_offloads(request, decided.plan.decision)
         return min(offloads, key=lambda each: each.route != decided.route, default=decided)
-
-    def _list_absent(self, request: DeviceRequest) -> tuple[str, ...]:
-        """The variants of a request's model that do not fit the device's memory."""
-        return self._node.scheduler.capacities.find(request.hosted).speed.absent
 
     # ------------------------------------------------------------ the health of servers
 

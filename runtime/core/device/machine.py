@@ -21,6 +21,7 @@ from msgspec.structs import replace
 from drlctl.runtime import messages
 from drlctl.runtime.core import accounts
 from drlctl.runtime.core.clients import KnownClient
+from drlctl.runtime.core.device.backups import Backups
 from drlctl.runtime.core.device.borrowing import Borrowing
 from drlctl.runtime.core.device.cascade import CascadeThresholds, restore_first_round
 from drlctl.runtime.core.device.decider import Decider
@@ -36,6 +37,7 @@ from drlctl.runtime.core.device.outcomes import Outcomes, ReadPrediction, read_p
 from drlctl.runtime.core.device.request import DeviceRequest, Signal
 from drlctl.runtime.core.device.request_flow import RequestFlow
 from drlctl.runtime.core.device.routes import Routes
+from drlctl.runtime.core.device.safety_net import SafetyNet
 from drlctl.runtime.core.device.slo import SloCounter
 from drlctl.runtime.core.events import (
     Announced,
@@ -58,7 +60,7 @@ from drlctl.runtime.core.peers.edge_choice import EdgeChoice
 from drlctl.runtime.core.peers.neighbours import use_neighbours
 from drlctl.runtime.core.plugins import RestChanged
 from drlctl.runtime.core.policy import Fallback
-from drlctl.runtime.core.request import Failed, Response
+from drlctl.runtime.core.request import Attempt, Failed, Response
 from drlctl.runtime.core.topology import Topology
 from drlctl.runtime.energy.radio import Radio
 from drlctl.runtime.errors import InvalidInput, describe_unknown_name
@@ -101,12 +103,16 @@ class DeviceMachine:
         self.ledger = ledger or Ledger()
         self.slo = SloCounter(node, self.ledger)
         self._limiter = LossLimiter(node, self.ledger)
-        failover = self._failover = Failover(node, self._limiter)
+        backups = Backups(node, self._limiter)
+        self.net = SafetyNet(node, backups, self._limiter)
+        failover = Failover(node, backups, self.net, self._limiter)
         self.intake = Intake(node, assigner, self.ledger)
         self._borrowing = Borrowing(node, self._limiter)
-        self.dispatcher = Dispatcher(node, failover, self.ledger, self._borrowing)
-        routes = Routes(node, self.dispatcher, failover)
-        self.observer = Observer(node, self.dispatcher, routes, radio=radio, ledger=self.ledger)
+        self.dispatcher = Dispatcher(node, backups, self.net, self.ledger, self._borrowing)
+        routes = Routes(node, self.dispatcher, backups)
+        self.observer = Observer(
+            node, self.dispatcher, routes, self.net, radio=radio, ledger=self.ledger
+        )
         self.thresholds = CascadeThresholds(node)
         self.decider = Decider(node, self._limiter, self.thresholds, fallback)
         self.outcomes = Outcomes(node, radio, self.ledger)
@@ -124,6 +130,8 @@ class DeviceMachine:
             self.observer,
             self.decider,
             failover,
+            backups,
+            self.net,
             self._limiter,
             self.thresholds,
             read,
@@ -140,12 +148,12 @@ class DeviceMachine:
 
         It is 0 without a rest, and infinite while it is idle.
         """
-        node.pipeline.on_send = self.outcomes.charge_sending
+        node.pipeline.on_send = self._on_send
         self.configure(topology)
 
     def configure(self, topology: Topology) -> None:
         """Use this topology and the node's present NodeSpec from now on."""
-        self._failover.hedges = topology.hedge
+        self.net.is_on = topology.hedge
         self.intake.configure(topology.max_in_flight)
         self.observer.configure(topology)
         self.decider.budget_s = topology.decision_budget_s
@@ -154,6 +162,10 @@ class DeviceMachine:
         self._period_s = topology.telemetry_period_s
         self._silence_s = topology.silence_s
         self.lender.node.configure(self.node.spec)
+
+    def _on_send(self, attempt: Attempt, send: Send) -> None:
+        self.outcomes.charge_sending(attempt, send)
+        self.net.note_send(attempt)
 
     def handle(self, event: Event) -> list[Instruction]:
         """Process one event, and return the instructions that follow from it.
@@ -235,10 +247,23 @@ class DeviceMachine:
             return True
 
         undecided = self.dispatcher.advance(at_s) if self.dispatcher.queues else None
-        if undecided is None:
+        if undecided is not None:
+            self._resume(undecided, "credit", at_s)
+            return True
+
+        return bool(self.net.insured) and self._start_backup(at_s)
+
+    def _start_backup(self, at_s: float) -> bool:
+        """Resume an insured request whose backup is due, and return whether there was one.
+
+        Backups come last, so that they get only the workers that no decided attempt wants.
+        """
+        if self.node.pipeline.ended or self._has_due_timer(at_s):
             return False
-        self._resume(undecided, "credit", at_s)
-        return True
+        request = self.net.pick(at_s)
+        if request is not None:
+            self._resume(request, "backup", at_s)
+        return request is not None
 
     def _has_due_timer(self, at_s: float) -> bool:
         timers = self.dispatcher.timers
@@ -273,6 +298,7 @@ class DeviceMachine:
         request.caller.questions.discard(request.request_id)
         self._used_at_s = at_s
         self.dispatcher.forget(request)
+        self.net.note_end(request, at_s)
         self._limiter.count(request)
         self.node.pipeline.finish(request, request.computed, at_s)
 
@@ -501,6 +527,7 @@ class DeviceMachine:
 
         if self.node.start_episode(caller, start, event.at_s):
             self.observer.reset()
+            self.net.reset()
             self.outcomes.restart()
             self._busy_until_s = math.inf
             if not self.node.is_on_site:  # a site's accounts go on
@@ -654,6 +681,7 @@ class DeviceMachine:
             self.node.next_tick_at_s,
             self.lender.node.pipeline.next_timeout_at_s,
             dispatcher.retry_at_s if dispatcher.queues else math.inf,
+            self.net.next_at_s if self.net.insured else math.inf,
             *dispatcher.timers.values(),
         )
 

@@ -15,6 +15,7 @@ from drlctl.runtime.core.device.dispatcher import Dispatcher
 from drlctl.runtime.core.device.ledger import Ledger
 from drlctl.runtime.core.device.request import DeviceRequest
 from drlctl.runtime.core.device.routes import Routes
+from drlctl.runtime.core.device.safety_net import SafetyNet
 from drlctl.runtime.core.events import Instruction
 from drlctl.runtime.core.machine import NodeMachine
 from drlctl.runtime.core.reports.trends import ARRIVAL_SMOOTHING_S, advance_trends
@@ -45,6 +46,7 @@ class Observer:
         node: NodeMachine,
         dispatcher: Dispatcher,
         routes: Routes,
+        net: SafetyNet,
         *,
         radio: Radio,
         ledger: Ledger,
@@ -53,6 +55,7 @@ class Observer:
         self.routes = routes
         self._dispatcher = dispatcher
         self._ledger = ledger
+        self._net = net
         self._node = node
         self._radio = radio
         self.reset()
@@ -142,6 +145,9 @@ class Observer:
             pressure=self._find_pressure(request, address),
             video=offers,
             frame_gap_s=frame_gap_s if offers else 0.0,
+            reserve_s=0.0 if request.claim is None else request.claim.reserve_s,
+            spare_s=0.0 if request.claim is None else self._net.find_spare_s(request, at_s),
+            is_late=request.is_late,
         )
 
     def _view_device(self, request: DeviceRequest, at_s: float) -> NodeView:

@@ -13,11 +13,12 @@ from drlctl.runtime.core.clients import KnownClient
 from drlctl.runtime.core.node_spec import HostedModel, Plan
 from drlctl.runtime.core.policy import DevicePolicy
 from drlctl.runtime.core.request import Attempt, Failed, Request, Response
+from drlctl.runtime.core.reserve import Claim
 from drlctl.runtime.errors import InvalidDecision
 from drlctl.runtime.inference.calibration import FirstStep
 from drlctl.runtime.messages import DecidedBy, Decision, Observation, Reason, Submit
 
-Signal = Attempt | Decision | Literal["inspected", "credit", "timer"]
+Signal = Attempt | Decision | Literal["inspected", "credit", "timer", "backup"]
 """What resumes a request's flow (request_flow.py).
 
 It is an attempt that has ended, a client's decision, or one of the named events.
@@ -25,6 +26,8 @@ It is an attempt that has ended, a client's decision, or one of the named events
 T = TypeVar("T")
 Flow = Generator[None, Signal, T]
 """A part of a request's flow. It waits for a `Signal` at each `yield`, and returns a `T`."""
+ON_DEVICE = ("queued", "computing")
+"""The states of an attempt while the device works on it."""
 
 
 class DeviceRequest(Request, kw_only=True):
@@ -71,8 +74,12 @@ class DeviceRequest(Request, kw_only=True):
     """The attempt that follows the decision; None while the request is undecided."""
     options: list[Attempt] = msgspec.field(default_factory=list)
     """Attempts that wait for a credit. The first to get one starts, and the others are dropped."""
-    hedge_at_s: float = math.inf
+    risk_at_s: float = math.inf
     """When it counts as at risk, unless it has a response by then."""
+    claim: Claim | None = None
+    """Its part of the device's reserve, while it is insured (safety_net.py)."""
+    kept: Attempt | None = None
+    """The attempt with its best response so far, while a better one may still be on time."""
     computed: Attempt | None = None
     """The attempt whose response the client gets."""
     response: Response | None = None

@@ -7,7 +7,7 @@
 A *credit* is room for one more request on a machine. A *decision* chooses the model variant, the
 exit and the partition points. An *attempt* carries out a decision on one route, and a request may
 need several. A request that can no longer meet its SLO starts again as *late work*, which gives way
-to all other work.
+to all other work. An *insured* request is sure of a backup on the device (safety_net.py).
 
 The flow is a generator, so it does no I/O. Each `yield` waits until the device's state machine
 (machine.py) resumes it with a `Signal`. If the request times out or its client cancels it, the
@@ -23,6 +23,7 @@ from functools import partial
 from msgspec.structs import replace
 
 from drlctl.runtime.artifacts.losses import CASCADE
+from drlctl.runtime.core.device.backups import Backups
 from drlctl.runtime.core.device.cascade import (
     CascadeThresholds,
     escalate,
@@ -32,7 +33,7 @@ from drlctl.runtime.core.device.cascade import (
 from drlctl.runtime.core.device.decider import Decider
 from drlctl.runtime.core.device.degradation import LossLimiter
 from drlctl.runtime.core.device.dispatcher import Dispatcher
-from drlctl.runtime.core.device.failover import ON_DEVICE, Failover
+from drlctl.runtime.core.device.failover import Failover
 from drlctl.runtime.core.device.intake import Intake
 from drlctl.runtime.core.device.observer import Observer
 from drlctl.runtime.core.device.outcomes import (
@@ -41,7 +42,8 @@ from drlctl.runtime.core.device.outcomes import (
     read_objects,
     read_prediction,
 )
-from drlctl.runtime.core.device.request import DeviceRequest, Flow, TakenDecision
+from drlctl.runtime.core.device.request import ON_DEVICE, DeviceRequest, Flow, Signal, TakenDecision
+from drlctl.runtime.core.device.safety_net import SafetyNet, find_last_delivery_s
 from drlctl.runtime.core.events import Send
 from drlctl.runtime.core.latency import OVERDUE_S
 from drlctl.runtime.core.machine import NodeMachine
@@ -87,6 +89,10 @@ class RequestFlow:
     """Asks the policy, and replaces a missing or invalid decision with the fallback's."""
     failover: Failover
     """Proposes further attempts when one has failed or is at risk."""
+    backups: Backups
+    """Knows what the device can compute itself."""
+    net: SafetyNet
+    """Keeps the time for the backups of insured requests."""
     limiter: LossLimiter
     """Enforces the owner's cap on degraded responses."""
     thresholds: CascadeThresholds
@@ -115,6 +121,7 @@ class RequestFlow:
         if request.payload.codec == PACKED:  # the tensors of an `InferenceSession`
             yield from self._probe_bandwidth(request)
 
+        self.net.insure(request, self.now_s)
         while True:
             decided = yield from self._decide(request)
             self._note_decision(request, decided)
@@ -134,6 +141,7 @@ class RequestFlow:
     def _demote_to_late_work(self, request: DeviceRequest) -> None:
         """Let a request go on until its timeout, behind all work that can still be on time."""
         self.dispatcher.note_miss(self.now_s)
+        self.net.release(request)
         request.is_late = True
         request.due_at_s = request.expires_at_s
 
@@ -195,7 +203,7 @@ class RequestFlow:
             decision = request.submit.decision
         else:
             if self._hold_for_credit(request):
-                yield  # until a machine has a credit, or the deadline is near
+                yield  # until a machine has a credit, or the deadline or the backup is near
                 self.dispatcher.forget(request)
 
             route, observation = self._observe(request)
@@ -271,6 +279,9 @@ class RequestFlow:
         if reused is not None:
             return reused
 
+        if cascade is not None or attempt.plan.decision.pin is not None:
+            self.net.release(request)
+
         # A cascade is lossy itself, and can escalate only to an exact attempt.
         if cascade is not None and not request.wants_exact and not attempt.plan.losses:
             return (yield from self._run_cascade(request, cascade, attempt))
@@ -279,7 +290,7 @@ class RequestFlow:
     def _run_with_failover(self, request: DeviceRequest, first: Attempt) -> Flow[Response | Failed]:
         """Run an attempt, and add others while it fails or is at risk of missing the deadline.
 
-        The first valid response wins. Without one, the last failure is returned.
+        The best valid response that is on time wins. Without one, the last failure is returned.
         """
         num_earlier = len(request.attempts)
         if isinstance(first.end, Failed):  # its decision names an unknown route
@@ -289,34 +300,78 @@ class RequestFlow:
 
         failure = NO_CAPACITY
         while True:
-            signal = yield  # until an attempt ends, or the timer fires
+            signal = yield  # until an attempt ends, the backup is due, or the timer fires
 
-            options: list[Attempt] = []
+            is_at_risk = False
             if isinstance(signal, Attempt):
                 result = self._validate(request, signal)
-                if isinstance(result, Response) or _is_rejected_input(result):
+                if isinstance(result, Response):
+                    self._keep_best(request, signal)
+                elif _is_rejected_input(result):
                     return result
-                failure = result
-                options = self._list_failovers(request, first, num_earlier)
-            elif self.now_s >= request.hedge_at_s:
-                self._mark_at_risk(request, first)
-                options = self._list_failovers(request, first, num_earlier)
+                else:
+                    failure, is_at_risk = result, True
+            else:
+                is_at_risk = self._wake(request, first, signal)
 
-            self.dispatcher.offer(request, options, self.now_s)
-            if not self._has_pending_attempt(request):
+            options = self._list_failovers(request, first, num_earlier) if is_at_risk else []
+            may_respond = self._go_on(request, options, is_at_risk=is_at_risk)
+            if (response := self._take_kept(request)) is not None:
+                return response
+            if not may_respond:
                 break
 
         was_shed = failure is NO_CAPACITY
         self.node.counters["refused_wait"] += 1 if was_shed else 0
         return failure
 
+    def _wake(self, request: DeviceRequest, first: Attempt, signal: Signal) -> bool:
+        """Handle the net's signal or the timer, and return whether the request is now at risk."""
+        if signal == "backup":
+            self.dispatcher.start_backup(request, self.now_s)
+            return False
+        if self.now_s < request.risk_at_s or request.kept is not None:
+            return False
+        self._mark_at_risk(request, first)
+        return True
+
+    def _go_on(self, request: DeviceRequest, options: list[Attempt], *, is_at_risk: bool) -> bool:
+        """Offer further attempts, and return whether the request may still get a response."""
+        self.dispatcher.offer(request, options, self.now_s)
+        has_attempt = self._has_pending_attempt(request)
+        if is_at_risk or not has_attempt:
+            self.net.want_backup(request, self.now_s)
+        return has_attempt or request.claim is not None
+
+    def _keep_best(self, request: DeviceRequest, answered: Attempt) -> None:
+        """Put a response aside, unless the request has a better one."""
+        request.kept = self.net.choose_response(request, answered)
+        request.risk_at_s = find_last_delivery_s(request)
+
+    def _take_kept(self, request: DeviceRequest) -> Response | Failed | None:
+        """Return a request's best response, unless it has none or waits for a better one."""
+        kept = request.kept
+        if kept is None:
+            return None
+        if self.net.awaits_better(request, kept, self.now_s):
+            request.computed = request.response = request.prediction = None
+            request.losses = ""
+            return None
+
+        request.kept = None
+        assert isinstance(kept.end, Response)
+        if request.computed is kept:  # it has just been read
+            return kept.end
+        request.computed = kept
+        return self._read_outputs(request, kept.plan, kept.end)
+
     def _mark_at_risk(self, request: DeviceRequest, first: Attempt) -> None:
-        """Ping the server of a request that is at risk, and set when to consider hedging again."""
+        """Ping the server of a request that is at risk, and set when to look at it again."""
         if first.state in ON_DEVICE:
             # No backup can start while the device computes its own stages, so check again soon.
-            request.hedge_at_s = self.now_s + OVERDUE_S
+            request.risk_at_s = self.now_s + OVERDUE_S
         else:
-            request.hedge_at_s = math.inf
+            request.risk_at_s = math.inf
         self.failover.suspect(request, self.now_s)
 
     def _list_failovers(
@@ -358,7 +413,7 @@ class RequestFlow:
         assert step is not None
         hosted = request.hosted
         plan = hosted.plan(hosted.manifest.decide_on_device(*step))
-        if not self.failover.can_compute(request, plan.decision.variant):
+        if not self.backups.can_compute(request, plan.decision.variant):
             return None
 
         self.limiter.reserve(request, cascade)

@@ -20,8 +20,8 @@ from msgspec.structs import replace
 
 from drlctl.runtime.artifacts.manifest import Manifest
 from drlctl.runtime.core import routes
+from drlctl.runtime.core.device.backups import Backups, decide_device_only
 from drlctl.runtime.core.device.dispatcher import Dispatcher
-from drlctl.runtime.core.device.failover import Failover, decide_device_only
 from drlctl.runtime.core.device.request import DeviceRequest
 from drlctl.runtime.core.estimator import WorkAhead, assume_downlink
 from drlctl.runtime.core.machine import NodeMachine
@@ -53,10 +53,10 @@ NO_ROUTE = RouteView(
 class Routes:
     """Views of a device's routes, and the choice among them."""
 
-    def __init__(self, node: NodeMachine, dispatcher: Dispatcher, failover: Failover) -> None:
+    def __init__(self, node: NodeMachine, dispatcher: Dispatcher, backups: Backups) -> None:
         self._node = node
         self._dispatcher = dispatcher
-        self._failover = failover
+        self._backups = backups
 
     def configure(self, topology: Topology) -> None:
         """Route by this topology from now on."""
@@ -290,7 +290,7 @@ class Routes:
     def _can_stay(self, request: DeviceRequest, at_s: float) -> bool:
         """Whether the device can compute the request's fastest backup on time."""
         wait_s = self._dispatcher.estimate_device_wait_s(request, at_s)
-        return at_s + wait_s + self._failover.estimate_backup_s(request, at_s) <= request.due_at_s
+        return at_s + wait_s + self._backups.estimate_fastest_s(request, at_s) <= request.due_at_s
 
     def _view_server(
         self,

@@ -18,7 +18,7 @@ from msgspec.structs import replace
 
 from drlctl.runtime.artifacts.losses import MIN_EXAMPLES, Allowance, estimate_agreement
 from drlctl.runtime.artifacts.manifest import Manifest
-from drlctl.runtime.core.device.failover import decide_device_only
+from drlctl.runtime.core.device.backups import decide_device_only
 from drlctl.runtime.core.device.slo import InputSize, SloCounter
 from drlctl.runtime.core.machine import NodeMachine
 from drlctl.runtime.core.node_spec import DEVICE, EDGE, HostedModel

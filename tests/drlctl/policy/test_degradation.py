@@ -19,7 +19,7 @@ from drlctl.policy.device_policy import PolicyLoader
 from drlctl.policy.model_policy import pack_policy
 from drlctl.policy.pretrained import build_all_decisions, make_general_policy
 from drlctl.runtime.artifacts.losses import Allowance
-from drlctl.runtime.core.device.failover import list_backup_decisions
+from drlctl.runtime.core.device.backups import list_backup_decisions
 from drlctl.runtime.core.device.outcomes import name_losses
 from drlctl.runtime.core.node_spec import HostedModel
 from drlctl.runtime.core.policy import RequestLimits
@@ -89,9 +89,8 @@ def test_an_idle_site_serves_the_best_variant_that_meets_the_deadline(
 ) -> None:
     site = DegradingSite(policy_spec=policy_spec)
     site.request(deadline_s)
-    assert [(each.status, each.losses, each.decided_by) for each in site.finish()] == [
-        ("ok", losses, "policy")
-    ]
+    assert [(each.status, each.losses) for each in site.finish()] == [("ok", losses)]
+    assert not site.device.node.counters["fallbacks"]
 
 
 @pytest.mark.slow
@@ -179,13 +178,13 @@ def test_a_lossy_decision_contradicts_the_demand_for_an_exact_response() -> None
 @pytest.mark.parametrize(
     ("cap", "exact", "variant"), [(1.0, False, "int8"), (1.0, True, "fp32"), (0.5, False, "fp32")]
 )
-def test_a_hedge_keeps_the_cap_and_the_demand(cap: float, *, exact: bool, variant: str) -> None:
+def test_a_backup_keeps_the_cap_and_the_demand(cap: float, *, exact: bool, variant: str) -> None:
     scenario = scenario_of([DEGRADE, f"lossy.max_share={cap}"])
     device = make_device(
         manifest=LADDER, limits=scenario.episode_limits, fallback=lambda _: ON_EDGE
     )
-    # The edge has a longer backlog.
-    (run,) = runs(device.handle(submit(1, 1.0, deadline_s=0.15, exact=exact)))
+    # The edge has a longer backlog, and the full model would leave the client too little time.
+    (run,) = runs(device.handle(submit(1, 1.0, deadline_s=0.11, exact=exact)))
     assert run.variant == variant
 
 

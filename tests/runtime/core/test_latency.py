@@ -5,12 +5,12 @@ from __future__ import annotations
 import pytest
 
 from drlctl.runtime.core.latency import (
-    choose_hedge_at_s,
     compute_surplus_s,
     compute_window_share,
     is_device_fast_enough,
     is_safe,
 )
+from drlctl.runtime.core.reserve import choose_risk_at_s
 
 
 @pytest.mark.parametrize(
@@ -54,4 +54,4 @@ def test_only_a_device_that_is_never_safe_takes_risks_in_an_outage() -> None:
 
 
 def test_without_time_for_a_backup_an_attempt_is_at_risk_when_it_is_overdue() -> None:
-    assert choose_hedge_at_s(1.4, 0.9, 1.8, is_doubtful=True, at_s=1.0) == pytest.approx(1.63)
+    assert choose_risk_at_s(1.4, 0.9, 1.8, is_doubtful=True, at_s=1.0) == pytest.approx(1.63)

@@ -13,7 +13,7 @@ from msgspec.structs import replace
 from drlctl.runtime.artifacts import manifest as manifests
 from drlctl.runtime.artifacts.losses import Allowance, Evidence
 from drlctl.runtime.artifacts.manifest import Manifest, SegmentFile, StoredFile, name_segment
-from drlctl.runtime.core.device.failover import decide_device_only
+from drlctl.runtime.core.device.backups import decide_device_only
 from drlctl.runtime.core.events import Tick
 from drlctl.runtime.core.policy import RequestLimits
 from drlctl.runtime.errors import OutOfMemory

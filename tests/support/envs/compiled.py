@@ -99,6 +99,8 @@ class EpisodeResult(NamedTuple):
     job: np.ndarray
     """Observations of the training job, [R, fields, N]; 0 without one."""
     loss_drop: np.ndarray
+    reserve: np.ndarray
+    """`RawState.reserve` of each observation, [R, 2, N]; 0 for a request that is not insured."""
 
 
 def run_episode(sim: VectorSim, actions: np.ndarray) -> EpisodeResult:
@@ -110,10 +112,18 @@ def run_episode(sim: VectorSim, actions: np.ndarray) -> EpisodeResult:
     missing = np.full((num, num_envs), np.nan)
     observed, job = (np.zeros((num, len(fields), num_envs)) for fields in (RAW_FIELDS, JOB_ROWS))
     episode = EpisodeResult(
-        missing.copy(), missing.copy(), missing > 0, observed, job, np.zeros(num_envs)
+        missing.copy(),
+        missing.copy(),
+        missing > 0,
+        observed,
+        job,
+        np.zeros(num_envs),
+        np.zeros((num, 2, num_envs)),
     )
     for index in range(num):
         episode.observed[index] = raw.matrix
+        if raw.reserve is not None:
+            episode.reserve[index] = raw.reserve
         if raw.job is not None:
             episode.job[index] = raw.job
         step = sim.step(actions[sim.request_ids, np.arange(num_envs)])

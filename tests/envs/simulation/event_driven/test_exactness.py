@@ -16,6 +16,7 @@ import pytest
 from drlctl.agents.heuristics.queue_price import QueuePrice
 from drlctl.envs.cost.model import list_valid_decisions
 from drlctl.envs.cost.training_job import TrainingJob
+from drlctl.envs.lossy import LossyConfig
 from drlctl.envs.make import resolve
 from drlctl.envs.objective import compute_cost
 from drlctl.envs.observation_batch import RAW_FIELDS, ROW, RawState
@@ -24,8 +25,9 @@ from drlctl.envs.simulation.compiled.simulator import VectorSim
 from drlctl.envs.simulation.event_driven.batch import EventSim
 from drlctl.envs.workload import BackgroundConfig, WorkloadConfig
 from drlctl.runtime.core.routes import ROUTINGS
-from drlctl.runtime.core.topology import DeviceGroup, EdgeGroup, LinkConfig
-from drlctl.runtime.messages import Decision
+from drlctl.runtime.core.topology import DeviceGroup, EdgeGroup, LinkConfig, TierConfig
+from drlctl.runtime.messages import Decision, Outcome
+from drlctl.runtime.messages.goals import Goals
 from drlctl.runtime.node.features.reports import summarise_outcome
 from drlctl.runtime.profiling.profile import Cores, Profile, SpeedTrace
 from drlctl.runtime.transport.link_rates import CellularRate, ConstantRate, TraceRate, draw_trace
@@ -60,12 +62,13 @@ pytestmark = pytest.mark.slow
 
 TRACES = Path(os.environ.get("DRLCTL_DATA", "")) / "network" / "nuwins.jsonl.gz"
 NUM_REQUESTS = 120
+MAY_DEGRADE = LossyConfig(under_pressure=("all",))
 PATIENT_S = 60.0
 """A deadline with which no request is refused."""
 
 
-def check(scenario: Scenario, profile: Profile, decisions: Sequence[Decision]) -> None:
-    """Compare latencies, costs and all observed fields."""
+def check(scenario: Scenario, profile: Profile, decisions: Sequence[Decision]) -> list[Outcome]:
+    """Compare latencies, costs and all observed fields. Returns the last episode's outcomes."""
     scenario, profile = with_free_results(shortened(scenario)), without_overheads(profile)
     actions = random_actions(len(decisions), NUM_REQUESTS)
     compiled = run_compiled(
@@ -96,9 +99,12 @@ def check(scenario: Scenario, profile: Profile, decisions: Sequence[Decision]) -
             else ()
         )
         check_observed(compiled.observed[begun, :, env], by_nodes.matrix.T[begun], trends)
+        reserve = 0.0 if by_nodes.reserve is None else by_nodes.reserve.T
+        np.testing.assert_allclose(compiled.reserve[:, :, env], reserve, rtol=0, atol=1e-4)
         if job is not None and by_nodes.job is not None:
             np.testing.assert_allclose(compiled.job[:, :, env], by_nodes.job.T, rtol=0, atol=1e-6)
             assert compiled.loss_drop[env] == pytest.approx(job.loss_drop, abs=1e-9)
+    return outcomes
 
 
 def shortened(scenario: Scenario) -> Scenario:
@@ -178,6 +184,29 @@ def test_it_is_exact_with_image_files(deadline_s: float) -> None:
     scenario = with_techniques(changed(workload__deadline_s=deadline_s), techniques)
     profile = with_files(make_rich_profile(scenario))
     check(scenario, profile, list_valid_decisions(profile, techniques))
+
+
+DEGRADING = {
+    "outages": {"topology__uplink": BREAKING},
+    "two cores": {
+        "topology__uplink": BREAKING,
+        "topology__device": TierConfig(full_model_s=0.2, cores=2),
+    },
+    "overload": {"workload__rate_per_s": 60.0, "workload__burst_rate_per_s": 90.0},
+    "waivers": {"topology__uplink": BREAKING, "goals": Goals(in_time=0.7)},
+    "an energy budget": {"topology__uplink": BREAKING, "goals": Goals(energy_joules=1e9)},
+}
+
+
+@pytest.mark.parametrize("name", long_except(DEGRADING, "outages", "waivers"))
+def test_it_is_exact_with_a_safety_net(name: str) -> None:
+    """Both simulators insure the same requests, and give them the same backups."""
+    techniques = Techniques(codecs=("identity", "int8+zstd"), image_codecs=("webp30",))
+    camera = {"workload__rate_per_s": 10.0, "workload__deadline_s": 0.3, "lossy": MAY_DEGRADE}
+    scenario = with_techniques(changed(**camera | DEGRADING[name]), techniques)
+    profile = with_files(make_rich_profile(scenario))
+    outcomes = check(scenario, profile, list_valid_decisions(profile, techniques))
+    assert sum(outcome.first_decision is not None for outcome in outcomes) >= 10
 
 
 @pytest.mark.parametrize("job", [JOB, SHORT, LONG], ids=["medium", "short rounds", "long rounds"])

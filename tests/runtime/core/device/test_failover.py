@@ -9,11 +9,11 @@ import pytest
 from msgspec.structs import replace
 
 from drlctl.runtime.artifacts.losses import Allowance
-from drlctl.runtime.core.device.failover import list_backup_decisions
+from drlctl.runtime.core.device.backups import list_backup_decisions
 from drlctl.runtime.core.device.machine import DeviceMachine
 from drlctl.runtime.core.events import CancelRun, ConnectionChanged, Instruction, Run, Tick
-from drlctl.runtime.core.latency import choose_backup, choose_hedge_at_s
 from drlctl.runtime.core.policy import RequestLimits
+from drlctl.runtime.core.reserve import Rung, choose_risk_at_s, choose_rung
 from drlctl.runtime.messages import (
     Cancel,
     Decision,
@@ -180,8 +180,8 @@ def test_a_clients_own_decision_is_kept() -> None:
 
 
 def test_the_device_does_not_begin_before_the_response_is_overdue() -> None:
-    assert choose_hedge_at_s(0.2, 0.16, 1.0, is_doubtful=False, at_s=0.0) == pytest.approx(0.5)
-    assert choose_hedge_at_s(0.81, 0.16, 1.0, is_doubtful=False, at_s=0.0) > 1.0
+    assert choose_risk_at_s(0.2, 0.16, 1.0, is_doubtful=False, at_s=0.0) == pytest.approx(0.5)
+    assert choose_risk_at_s(0.81, 0.16, 1.0, is_doubtful=False, at_s=0.0) > 1.0
 
 
 def test_backups_get_faster_and_less_accurate_within_a_limit() -> None:
@@ -194,7 +194,7 @@ def test_backups_get_faster_and_less_accurate_within_a_limit() -> None:
     )
     assert [(each.variant, each.exit) for each in backups] == [("fp32", 1), ("int8", 1)]
     assert [
-        choose_backup([0.3, 0.1], wait_s, left_s)
+        choose_rung([Rung(0.3), Rung(0.1)], wait_s, left_s)
         for wait_s, left_s in ((0, 0.6), (0.01, 0.6), (0, 0.1))
     ] == [0, 1, 1]
 
