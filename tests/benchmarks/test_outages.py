@@ -13,7 +13,7 @@ from pathlib import Path
 import pytest
 from msgspec.structs import replace
 
-from benchmarks.serving.outages.ladder import TABLE_CODECS, TABLE_VARIANTS, Ladder, Option
+from benchmarks.serving.outages.ladder import Ladder, Option
 from benchmarks.serving.outages.nodes import OutageNodes, play_drlctl
 from benchmarks.serving.outages.physics import OutagePhysics
 from benchmarks.serving.outages.rivals import Fallback, list_fallbacks, play_fallback
@@ -146,8 +146,9 @@ def test_late_frames_get_the_fastest_variant() -> None:
 def test_the_command_prints_a_row_for_each_system(tmp_path: Path) -> None:
     trace = {"direction": "up", "tech": "LTE", "t": [0, 10, 20, 40], "mbps": [50, 0.01, 50, 50]}
     (tmp_path / "made-up.jsonl.gz").write_bytes(gzip.compress(json.dumps(trace).encode()))
-    columns = {"bytes": "18000"} | {f"bytes {name}": "8000" for name in TABLE_CODECS}
-    columns |= {f"imagenet {name} agrees": "0.6" for name in (*TABLE_VARIANTS, *TABLE_CODECS)}
+    columns = {"bytes": "18000", "bytes webp75": "8000", "fp32 cpu_s": "1"}
+    for name, time_s in (("int8", "0.5"), ("int8-96", "0.1"), ("webp75", "0.1")):
+        columns |= {f"{name} agrees": "0.6", f"{name} cpu_s": time_s}
     text = f"{','.join(columns)}\n{','.join(columns.values())}\n"
     (tmp_path / "images.csv.gz").write_bytes(gzip.compress(text.encode()))
 

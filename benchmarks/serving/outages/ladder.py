@@ -5,15 +5,17 @@ from __future__ import annotations
 import csv
 import gzip
 from pathlib import Path
-from statistics import fmean
+from statistics import fmean, median
 from typing import NamedTuple
 
 FULL, FILE = "fp32", "identity"
 """The names of the full model, and of sending the file as it is."""
 
-# CPU times of ResNet-18 on one core of an EPYC, relative to the full model's. The table has none.
-TABLE_VARIANTS = {"int8": 0.51, "refit-160": 0.31, "student": 0.1}
-TABLE_CODECS = {"jpeg75": 0.02, "webp75": 0.12, "webp30": 0.1}
+# CPU times of ResNet-18 on one core of an EPYC, relative to the full model's.
+TABLE_TIMES = {
+    **{"int8": 0.51, "refit-160": 0.31, "student": 0.1},
+    **{"jpeg75": 0.02, "webp75": 0.12, "webp30": 0.1},
+}
 DECODING_TIME, DECODING_TIME_PER_BYTE = 0.01, 6e-7
 
 
@@ -62,26 +64,38 @@ def find_decoding_time(file_bytes: float) -> float:
 
 
 def read_ladder(path: Path) -> Ladder:
-    """Read a table with a row for each image, as a gzipped CSV file.
+    """Read the table of images that `python -m benchmarks.models.ladder --images` writes.
 
-    Its columns are `bytes`, `bytes CODEC`, and `imagenet OPTION agrees` with 0 or 1.
+    It is a gzipped CSV file with the columns `bytes`, `bytes CODEC`, `OPTION agrees` and
+    `OPTION cpu_s`. One without times must have `imagenet OPTION agrees` for those of TABLE_TIMES.
     """
     with gzip.open(path, "rt") as file:
         rows = list(csv.DictReader(file))
+    columns = {name: [float(row[name]) for row in rows] for name in rows[0]}
 
-    def read_sizes(column: str) -> tuple[int, ...]:
-        return tuple(int(row[column]) for row in rows)
+    prefix, times = "imagenet ", TABLE_TIMES
+    if f"{FULL} cpu_s" in columns:
+        times_s = {
+            name.removesuffix(" cpu_s"): median(values)
+            for name, values in columns.items()
+            if name.endswith(" cpu_s")
+        }
+        if "webp75" in times_s:  # a site then does not use it
+            times_s.pop("jpeg75", None)
+        full_s = times_s.pop(FULL)
+        prefix, times = "", {name: time_s / full_s for name, time_s in times_s.items()}
 
-    def read_agreement(name: str) -> float:
-        return fmean(float(row[f"imagenet {name} agrees"]) for row in rows)
-
+    options = [
+        Option(
+            name,
+            time,
+            agreement=fmean(columns[f"{prefix}{name} agrees"]),
+            sizes_bytes=tuple(map(round, columns.get(f"bytes {name}", ()))),
+        )
+        for name, time in sorted(times.items(), key=lambda pair: -pair[1])
+    ]
     return Ladder(
-        variants=tuple(
-            Option(name, time, read_agreement(name)) for name, time in TABLE_VARIANTS.items()
-        ),
-        codecs=tuple(
-            Option(name, time, read_agreement(name), read_sizes(f"bytes {name}"))
-            for name, time in TABLE_CODECS.items()
-        ),
-        file_bytes=read_sizes("bytes"),
+        variants=tuple(each for each in options if not each.sizes_bytes),
+        codecs=tuple(each for each in options if each.sizes_bytes),
+        file_bytes=tuple(map(round, columns["bytes"])),
     )

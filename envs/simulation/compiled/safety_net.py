@@ -127,10 +127,16 @@ def _get_encoding_s(sim: SimState, attempt: SimulatedAttempt) -> float:
 
 def estimate_lead_s(sim: SimState, request: SimulatedRequest) -> float:
     """How long before the link is free a request needs its credit, to encode its input."""
+    if not request.is_insured:
+        return 0.0
+    if request.first_attempt != NONE:
+        decided = sim.demands[request.exit_path]
+        if decided.has_job[DEVICE] and not decided.has_stages[DEVICE]:
+            return math.inf
+
     lead_s = 0.0
-    if request.is_insured:
-        for key in range(len(sim.encodings_s[request.node])):
-            lead_s = max(lead_s, sim.encodings_s[request.node][key])
+    for key in range(len(sim.encodings_s[request.node])):
+        lead_s = max(lead_s, sim.encodings_s[request.node][key])
     return lead_s
 
 

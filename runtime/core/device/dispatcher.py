@@ -85,11 +85,11 @@ It is small because in overload most of the queue is late, and each event would 
 UNREACHABLE = Failed("peer_lost", "the device reaches no upstream node")
 _PRIORITY = attrgetter("is_late", "due_at_s", "request_id")
 
-_KnownCredits = dict[tuple[Peer | None, int, bool, float, bool], bool]
+_KnownCredits = dict[tuple[Peer | None, int, bool, float, float], bool]
 """Remembers which machines have a credit, during one scan of a tenant's queue.
 
-The key is the peer, the tier, whether the request is late, its deadline, and whether it is
-uninsured. The entries hold only until an attempt starts.
+The key is the peer, the tier, whether the request is late, its deadline, and its time to
+encode. The entries hold only until an attempt starts.
 """
 
 
@@ -528,7 +528,7 @@ class Dispatcher:
             if not peer.attempts and not up.is_congested:
                 return up.takes_work
 
-        key = peer, tier, request.is_late, request.deadline_s, request.claim is None
+        key = peer, tier, request.is_late, request.deadline_s, self._net.estimate_lead_s(request)
         if key not in known:
             if peer is None:
                 known[key] = self._has_idle_worker(request, at_s)

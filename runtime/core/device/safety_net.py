@@ -129,8 +129,16 @@ class SafetyNet:
         return self._scheduler.estimate_wait_s(attempt.request, at_s) + RUNG_FACTOR * work_s
 
     def estimate_lead_s(self, request: DeviceRequest) -> float:
-        """How long before the link is free a request needs its credit, to encode its input."""
-        return 0.0 if request.claim is None else max(self._encodings_s.values(), default=0.0)
+        """How long before the link is free a request needs its credit, to encode its input.
+
+        A decided encoding does not wait for the link, as the policy has fitted it to the reserve.
+        """
+        first = request.first
+        if request.claim is None:
+            return 0.0
+        if first is not None and not first.plan.has_stages[DEVICE] and _takes_worker(first):
+            return math.inf
+        return max(self._encodings_s.values(), default=0.0)
 
     @property
     def _num_workers(self) -> int:
