@@ -21,6 +21,7 @@ from drlctl.runtime.core import reserve
 from drlctl.runtime.core.device.backups import Backups
 from drlctl.runtime.core.device.degradation import LossLimiter
 from drlctl.runtime.core.device.request import ON_DEVICE, DeviceRequest
+from drlctl.runtime.core.latency import OVERDUE_S
 from drlctl.runtime.core.machine import NodeMachine
 from drlctl.runtime.core.node_spec import DEVICE
 from drlctl.runtime.core.peers.table import Peer
@@ -197,6 +198,9 @@ class SafetyNet:
             return math.inf if claim is None else at_s
         if (pin := attempt.plan.decision.pin) is not None:
             return max(at_s, request.arrived_at_s + pin.timeout_s) if pin.backup else math.inf
+        if request.is_late and request.hosted.allowance.has_degradation:
+            # Late work may wait long for a link, and its client wants the fastest response.
+            return at_s + reserve.OVERDUE * (attempt.estimate.expected_at_s - at_s) + OVERDUE_S
 
         up = peer.connection
         is_doubtful = up.heartbeat.is_unconfirmed or (up.is_congested and up.num_others > 0)
