@@ -95,6 +95,8 @@ class VariantInput(msgspec.Struct, frozen=True):
     own_inputs: tuple[TensorType, ...]
     images: ImageSpec | None = msgspec.field(name="pictures")
     input: TensorSpec
+    is_stretched: bool = False
+    """Whether it has another aspect ratio, and so must be resized from the full model's input."""
 
 
 class VariantInfo(msgspec.Struct, frozen=True, kw_only=True):
@@ -423,7 +425,8 @@ class Manifest(msgspec.Struct, frozen=True, kw_only=True, dict=True):
 
         Raises InvalidImage.
         """
-        model = (self.variants[variant].preprocessing if variant else None) or self
+        own = self.variants[variant].preprocessing if variant else None
+        model = self if own is None or own.is_stretched else own
         _, channels, height, width = model.input.shape
         return decode_image(file.data, channels, Frame(height, width, model.images or ImageSpec()))
 

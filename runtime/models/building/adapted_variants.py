@@ -40,6 +40,8 @@ Zeros along the other axis are no objects.
 """
 RELATIVE_LAYOUTS = ("detr", "rt-detr", "ultralytics-rt-detr", "ssd", "tensorflow")
 """Layouts whose coordinates do not depend on the resolution."""
+STRIDE = 32
+"""Detectors join feature maps of several strides, so their sides must be multiples of this."""
 
 
 def lower_resolution(
@@ -47,12 +49,15 @@ def lower_resolution(
 ) -> tuple[StagedGraph, VariantInput]:
     """Adapt the graph to images whose longer side has the length `side`.
 
-    Its weights, cuts and exits stay the same.
+    Its weights, cuts and exits stay the same. A detector's shorter side is rounded to its stride,
+    which stretches the image a little.
     """
     if manifest.images is None or not manifest.own_inputs:
         raise InvalidModel("the model is not an added network for images")
     scale = side / max(manifest.frame[:2])
-    height, width = (round(scale * length) for length in manifest.frame[:2])
+    is_strided = all(length % STRIDE == 0 for length in (*manifest.frame[:2], side))
+    step = STRIDE if manifest.is_detector and is_strided else 1
+    height, width = (step * max(1, round(scale * length / step)) for length in manifest.frame[:2])
     channels = manifest.input.shape[1]
     (own,) = manifest.own_inputs
     shape = (1, height, width, channels) if is_channels_last(own) else (1, channels, height, width)
@@ -63,6 +68,7 @@ def lower_resolution(
         (replace(own, shape=shape),),
         images,
         replace(manifest.input, shape=(1, channels, height, width)),
+        is_stretched=step > 1 and height * manifest.frame.width != width * manifest.frame.height,
     )
     model = deepcopy(graph.model)
     for value in (*model.graph.input, *model.graph.output):

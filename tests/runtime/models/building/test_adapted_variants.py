@@ -182,6 +182,35 @@ def test_boxes_are_in_the_coordinates_of_the_full_model(tmp_path: Path, variant:
         )
 
 
+def test_an_oblong_detector_gets_a_resolution_that_fits_its_stride(tmp_path: Path) -> None:
+    """The network adds two feature maps, as a pyramid does. 128 x 77 pixels would not work."""
+    body = """a = Conv(x, same)  fine = AveragePool<kernel_shape = [16, 16], strides = [16, 16]>(a)
+        coarse = AveragePool<kernel_shape = [2, 2], strides = [2, 2]>(fine)
+        doubled = Resize(coarse, , scales)  joined = Add(fine, doubled)
+        cells = Conv(joined, head)  scores = Reshape(cells, flat)  y = Add(scores, box)"""
+    file = write(
+        tmp_path,
+        f"(float[1,3,96,160] x) => (float[1,7,60] y) {{ {body} }}",
+        same=EYE[:, :, None, None],
+        scales=np.float32([1, 1, 2, 2]),
+        head=0.45 * np.eye(7, 3, -4, np.float32)[:, :, None, None],
+        flat=np.int64([1, 7, -1]),
+        box=np.float32([60, 40, 120, 80, 0, 0, 0])[:, None],
+    )
+    engine = add_file(
+        file,
+        samples=colours(tmp_path),
+        variants=("fp32", "fp32-128"),
+        settings=Settings(boxes="yolov8", **PLAIN),
+    )
+    manifest = engine.manifest
+    assert manifest.variants["fp32-128"].preprocessing.input.shape == (1, 3, 64, 128)
+
+    # A letterbox of its own would put the image elsewhere than the boxes are mapped back from.
+    image = np.fromfile(tmp_path / "images/blue/0.png", np.uint8)
+    np.testing.assert_array_equal(manifest.decode(image, "fp32-128"), manifest.decode(image))
+
+
 def test_a_smaller_yolox_has_its_boxes_in_the_full_grid(tmp_path: Path) -> None:
     """The input has half of the full model's 128 x 256 pixels."""
     rows = np.random.default_rng(0).uniform(0.1, 1, (1, 168, 7)).astype(np.float32)
