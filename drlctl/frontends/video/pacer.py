@@ -43,6 +43,8 @@ IDLE_SHARE, IDLE_GAIN, MAX_IDLE = 0.2, 0.03, 10
 """Each further response in a row that has hardly waited adds to the gain, to fill new room soon."""
 STEP_PER_S = 0.3
 """Such a response also adds this, because a camera that has fallen behind gets few of them."""
+SPIKE_S = 0.25
+"""A queue that is gone within this time, such as that behind a key frame, is no congestion."""
 NUM_TRANSFERS = 100
 """The number of recent transfers from which a link's time without a queue is taken."""
 
@@ -72,8 +74,11 @@ class FramePacer:
         """The frames in flight, by number."""
         self._has_refused = False
         """Whether the rate has held a frame back since the last outcome."""
+        self._refused_at_s = -math.inf
         self._num_idle = 0
         self._has_met_queue = False
+        self._waits: deque[tuple[float, float]] = deque(maxlen=MAX_IN_FLIGHT)
+        """When a request was sent, and how long it waited."""
         self._transfers: deque[tuple[int, float]] = deque(maxlen=NUM_TRANSFERS)
         """Bytes and seconds."""
 
@@ -97,6 +102,7 @@ class FramePacer:
             return False
         if self._tokens + is_urgent < 1 or len(awaited) >= self._limit + is_urgent:
             self._has_refused = True
+            self._refused_at_s = at_s
             return False
 
         self._tokens -= 1
@@ -128,7 +134,7 @@ class FramePacer:
             self._compute_s = max(outcome.breakdown.compute_s)
             self._computed_at_s = sent_at_s + sum(outcome.breakdown.queue_s) + self._compute_s
             self._slack_s = min(SLACK_SHARE * (outcome.deadline_s - self.service_s), MAX_WAIT_S)
-            self._adjust_rate(waited_s / self._find_tolerance_s())
+            self._adjust_rate(self._ignore_spike(sent_at_s, waited_s) / self._find_tolerance_s())
 
         usual_s = self.service_s + self._find_tolerance_s()
         self._limit = math.ceil(self.rate_per_s * usual_s) + 1
@@ -148,6 +154,16 @@ class FramePacer:
         scaled_s = (other_s * max(1.0, size / other) for other, other_s in self._transfers)
         in_links_s = max(0.0, transfer_s - min(scaled_s, default=0.0))
         return sum(outcome.breakdown.queue_s) + in_links_s
+
+    def _ignore_spike(self, sent_at_s: float, waited_s: float) -> float:
+        """The least wait of the requests that were sent within SPIKE_S, if all frames find room.
+
+        Among cameras that compete, it would favour the fast ones.
+        """
+        self._waits.append((sent_at_s, waited_s))
+        if sent_at_s - self._refused_at_s < 2 * SPIKE_S:
+            return waited_s
+        return min(other_s for at_s, other_s in self._waits if abs(sent_at_s - at_s) <= SPIKE_S)
 
     def _find_tolerance_s(self) -> float:
         at_one_per_s = max(self._slack_s, SERVICE_SHARE * self.service_s, 1e-3)

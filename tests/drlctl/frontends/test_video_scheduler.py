@@ -135,6 +135,14 @@ def test_a_camera_whose_first_request_has_waited_long_catches_up() -> None:
     assert pacer.rate_per_s > 8
 
 
+def test_a_short_wait_behind_each_key_frame_drops_no_frame() -> None:
+    pacer = FramePacer()
+    waited = replace(ON_TIME, latency_s=0.15, breakdown=Breakdown(queue_s=(0.1, 0.0, 0.0)))
+    for number in range(200):
+        assert pacer.admit(number, number / 10)
+        pacer.follow(number, waited if number % 20 == 19 else ON_TIME)
+
+
 @pytest.mark.parametrize("slo_s", [0.3, 0.4, 2.0])
 def test_a_long_round_trip_is_filled_with_exact_frames(slo_s: float) -> None:
     (camera,) = Site(round_trip_s=0.3, slo_s=slo_s, credits=None).run(12.0)
