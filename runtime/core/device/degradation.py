@@ -26,6 +26,11 @@ SPARE_CREDITS = 4
 """Under a cap, a stream may hold this many credits, and twice as many as it has just used."""
 CREDIT_S = 5.0
 """The credits of a stream that is silent for this long are free again. It carries for less."""
+GROWTH, MAX_EXTENSION_S = 1.5, 2.0
+"""The time for a request whose response is carried grows by this factor, up to this much more.
+
+Small steps keep the policy from spending the time on a larger request.
+"""
 
 
 class _Credits(NamedTuple):
@@ -63,10 +68,30 @@ class LossLimiter:
     def _count_held(self) -> int:
         return len(self._holders) + sum(each.num_unused for each in self._credits.values())
 
+    def may_be_carried(self, request: DeviceRequest) -> bool:
+        """Whether the request's client will carry its response to other frames."""
+        is_offered = request.submit.num_carried is not None and not request.wants_exact
+        return is_offered and bool(self._node.limits.allowance.degrades)
+
+    def extend_deadline(self, request: DeviceRequest, at_s: float) -> bool:
+        """Give more time to a request that misses its deadline, if its response is carried.
+
+        That response is useful for as long as it is fresh. As late work it would starve behind
+        other cameras, and would be exact at any cost.
+        """
+        began_at_s = request.arrived_at_s - request.submit.waited_s
+        allowed_s = GROWTH * (max(request.due_at_s, at_s) - began_at_s)
+        longest_s = min(request.deadline_s + MAX_EXTENSION_S, request.expires_at_s - began_at_s)
+        if not self.may_be_carried(request) or not 0 < allowed_s < longest_s:
+            return False
+
+        request.due_at_s = began_at_s + allowed_s
+        return True
+
     def grant_carrying(self, request: DeviceRequest, at_s: float) -> int | None:
         """Count the carried frames that a request reports, and return its stream's new credits."""
         self._credits = {key: each for key, each in self._credits.items() if each.until_s > at_s}
-        if request.wants_exact or not self._node.limits.allowance.degrades:
+        if not self.may_be_carried(request):
             return None
 
         balance = self._ledger.balance

@@ -139,9 +139,16 @@ class RequestFlow:
             request.first = None  # it is undecided again
 
     def _demote_to_late_work(self, request: DeviceRequest) -> None:
-        """Let a request go on until its timeout, behind all work that can still be on time."""
-        self.dispatcher.note_miss(self.now_s)
+        """Let a request go on until its timeout, behind all work that can still be on time.
+
+        A frame whose response is carried to other frames first gets a little more time instead.
+        """
         self.net.release(request)
+        request.decisions = request.decisions[:1]  # reports have the first and the last
+        if self.limiter.extend_deadline(request, self.now_s):
+            return
+
+        self.dispatcher.note_miss(self.now_s)
         request.is_late = True
         request.due_at_s = request.expires_at_s
 

@@ -25,7 +25,7 @@ from tests.support.core.machines import (
     submit,
     tick,
 )
-from tests.support.core.parts import list_work, result_for
+from tests.support.core.parts import failure_for, list_work, result_for
 from tests.support.policies.lossy import INT8, OWN
 
 
@@ -169,6 +169,17 @@ def test_streams_that_carry_all_they_may_share_the_cap_and_keep_to_it() -> None:
 
     assert min(carried.values()) > 30
     assert device.ledger.balance.degraded.total == num_carried - sum(unreported.values())
+
+
+@pytest.mark.parametrize(("num_carried", "is_late"), [(0, False), (None, True)])
+def test_a_request_whose_response_is_carried_gets_more_time_and_does_not_give_way(
+    num_carried: int | None, *, is_late: bool
+) -> None:
+    device = make_device(limits=read_limits("lossy.under_pressure = ['all']"))
+    device.handle(submit(0, 1.0, ON_EDGE, grace_s=30.0, num_carried=num_carried))
+    device.handle(failure_for(0, 1.1, "overload"))
+    request = device.requests[0]
+    assert (request.is_late, request.due_at_s) == (is_late, 32.0 if is_late else 2.5)
 
 
 def test_an_episode_begins_with_an_idle_radio() -> None:
