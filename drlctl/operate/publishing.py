@@ -60,7 +60,6 @@ from drlctl.site.site_config import (
     apply_settings,
     check_change,
     drop_unreadable_keys,
-    format_for_release,
     format_site_config,
     list_changes,
     list_values,
@@ -159,9 +158,7 @@ def publish(
         draft = replace(
             base,
             models=models,
-            site_config=format_for_release(
-                name_models(_drop_password(text, tell), [one.model for one in models])
-            ),
+            site_config=name_models(_drop_password(text, tell), [one.model for one in models]),
             moves=_merge_moves(base, move),
         )
         _check_speeds(parse_site_config(text).topology, folder.manifest(models[0]).full_reference_s)

@@ -59,8 +59,6 @@ A site has its real ones.
 """
 CODE_AND_FOLDER_KEYS = ("fit.network*", "fit.facts*", "fit.folder")
 """Patterns of the keys that a site refuses, because they choose a job's code or folder."""
-SHARING_LINE = "# topology.neighbours = "
-"""Begins the line with which a release has that key. To version 0.4 it is a comment."""
 
 
 def read_site_config(site: Path) -> str:
@@ -221,17 +219,6 @@ def name_models(text: str, models: Sequence[str]) -> str:
     )
 
 
-def format_for_release(text: str) -> str:
-    """A configuration in the form that a release stores.
-
-    Machines that cannot share would refuse a release for the unknown key, and so stay behind.
-    """
-    names = list_values(text).get("topology.neighbours")
-    if names is None:
-        return text
-    return f"{apply_settings(text, ['topology.neighbours='])}{SHARING_LINE}{names}\n"
-
-
 def list_values(text: str) -> dict[str, str]:
     """Each dotted key of a configuration -> its value as `--set` takes it. Raises InvalidConfig."""
     return dict(_flatten(_parse_tables(text)))
@@ -303,11 +290,7 @@ def check_no_files(before: str, after: str) -> None:
 
 def _parse_tables(text: str) -> Tables:
     try:
-        tables = BASE | translate_renamed_keys(tomllib.loads(text))
-        _, has_line, names = text.rpartition(f"\n{SHARING_LINE}")
-        if has_line:
-            return merge_tables(tables, {"topology": tomllib.loads(f"neighbours = {names}")})
-        return tables
+        return BASE | translate_renamed_keys(tomllib.loads(text))
     except (ValueError, RecursionError) as exc:
         raise InvalidConfig(f"the site's configuration is not valid TOML: {exc}") from exc
 
