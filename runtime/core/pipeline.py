@@ -529,7 +529,8 @@ class Pipeline:
 
     def refuse(self, attempt: Attempt, why: Refusal, at_s: float) -> None:
         """End an attempt that admission control refuses."""
-        self._counters[f"refused_{why.reason}"] += 0 if attempt.request.is_lent else 1
+        if not attempt.request.is_lent:
+            self._counters[f"refused_{why.reason}"] += 1
         if why.reason == "wait" and not attempt.request.is_late:
             self.scheduler.capacities.count_shed(at_s)
         self.end(attempt, Failed(why.status, f"{self._spec.tier}: {why.message}"), at_s)

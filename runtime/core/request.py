@@ -111,6 +111,11 @@ class Request(msgspec.Struct, eq=False, kw_only=True):
         return self.tenant == other.tenant and self.member == other.member
 
     @property
+    def yields_to_lent(self) -> bool:
+        """Whether it is late work that the node itself has made, such as an audit that can wait."""
+        return self.is_late and not self.sender
+
+    @property
     def has_failed_on_device(self) -> bool:
         """Whether the device has failed to compute it.
 

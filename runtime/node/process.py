@@ -43,11 +43,9 @@ from drlctl.runtime.core import events
 from drlctl.runtime.core.device.ledger import Ledger, load_ledger, save_ledger
 from drlctl.runtime.core.device.machine import DeviceMachine
 from drlctl.runtime.core.events import Event, Instruction
-from drlctl.runtime.core.peers.cloud_choice import CloudChoice
-from drlctl.runtime.core.peers.connection import Connection
 from drlctl.runtime.core.permissions import Permissions
 from drlctl.runtime.core.policy import Fallback, PolicyStore
-from drlctl.runtime.errors import DrlctlError, InvalidConfig, InvalidImage, PeerLost, SystemFailure
+from drlctl.runtime.errors import DrlctlError, InvalidImage, PeerLost, SystemFailure
 from drlctl.runtime.host.event_loop import make_event_loop
 from drlctl.runtime.host.job_thread import JobThread
 from drlctl.runtime.host.limits import read_peak_memory_bytes
@@ -55,15 +53,14 @@ from drlctl.runtime.host.logs import configure, log_state
 from drlctl.runtime.host.platforms import require_posix
 from drlctl.runtime.host.safe_text import make_printable_block
 from drlctl.runtime.host.signals import Terminated, stop_on_signals
-from drlctl.runtime.keys.keyring import Keyring, get_keys_dir
 from drlctl.runtime.media.images import Frame
 from drlctl.runtime.messages import Cancel, Confirmation, Outcome, StatusReport, Submit
 from drlctl.runtime.messages.health import Condition
+from drlctl.runtime.node.addresses import AddressFollower, LoopCalls
 from drlctl.runtime.node.build import build_machine, configure_machine
 from drlctl.runtime.node.config import NodeConfig, load_node_config
-from drlctl.runtime.node.dependencies import build_dependencies, make_edge_trust
+from drlctl.runtime.node.dependencies import build_dependencies
 from drlctl.runtime.node.emulation import EmulatedLinks
-from drlctl.runtime.node.lending_port import Sharing, read_sharing
 from drlctl.runtime.node.sockets import NodeSockets
 from drlctl.runtime.node.workers.channel import EngineStatus, Poll, StartSlots
 from drlctl.runtime.node.workers.compute_worker import DelayLine
@@ -73,7 +70,6 @@ from drlctl.runtime.node.workers.release_loader import Configurator, ReleaseLoad
 from drlctl.runtime.node.workers.supervisor import WorkerSupervisor
 from drlctl.runtime.training.worker import TrainingWorker
 from drlctl.runtime.transport.codecs.payload import NO_PAYLOAD, Payload
-from drlctl.runtime.transport.discovery import Announcer, Browser
 from drlctl.runtime.transport.sockets import Context, Descriptor, Endpoint, Waker
 
 T = TypeVar("T")
@@ -171,14 +167,8 @@ class NodeLoop:
     ) -> None:
         self._config = config
         self._configurator = configurator
-        self._clouds = CloudChoice()
         self._health = health
         self._on_outcome = configurator.on_outcome if configurator is not None else None
-        self._announced: tuple[str, ...] = ()
-        """Addresses of the edges that `_browser` has discovered on the local network."""
-        self._in_keyring: tuple[str, ...] = ()
-        """Addresses of the edges that the keyring lists."""
-        self._sharing: Sharing | None = None
         self._stop_at_s = math.inf
         """The latest time of the exit; infinite until the node begins to stop."""
         self._num_stops = 0
@@ -217,12 +207,6 @@ class NodeLoop:
             self._waker = stack.enter_context(closing(Waker()))
             wake = self._waker.wake
 
-            self._browser: Browser | None = None
-            self._announcer: Announcer | None = None
-            stack.callback(lambda: _close_all(self._browser, self._announcer))
-            self._keyring: Keyring | None = None
-            if config.edges_in_keyring:
-                self._keyring = Keyring(Path(config.keys or get_keys_dir()))
             self._workers = stack.enter_context(closing(WorkerSupervisor(config)))
             provision = Provision(config, self._workers)
             self._releases = ReleaseLoader(
@@ -244,7 +228,6 @@ class NodeLoop:
             self.machine = build_machine(config, self._dependencies)
             self._start_saver(stack)
 
-            self._allowed_keys = context.keyring
             self._permissions = Permissions(config.tier, context.keyring)
             silence_s = config.topology.silence_s
             sockets = NodeSockets(context, config.listen, self._permissions, silence_s)
@@ -256,7 +239,12 @@ class NodeLoop:
             self._delays = stack.enter_context(closing(DelayLine(wake)))
             self._parent = Descriptor(sys.stdin.fileno()) if config.exit_with_parent else None
             self._connect()
-            self._start_discovery()
+            calls = LoopCalls(self._handle, self._configure_machine, wake, self._run_aside)
+            follower = AddressFollower(
+                self.machine, sockets, context.keyring, self._configurator, calls
+            )
+            self._addresses = stack.enter_context(closing(follower))
+            follower.start(config)
             self._stack = stack.pop_all()
 
     def _start_computing(self) -> None:
@@ -266,13 +254,8 @@ class NodeLoop:
         is_hurried = self._config.tier != "device" and self._releases.has_resumed
         self._workers.call(StartSlots(emulated_slowdown, is_hurried=is_hurried))
 
-    def _start_discovery(self) -> None:
-        """Begin to look for edges, or to announce this one, if the configuration says so."""
-        config = self._config
-        if config.discover and self._browser is None:
-            self._browser = Browser(make_edge_trust(config), self._waker.wake)
-        if config.announce and self._announcer is None and self._allowed_keys is not None:
-            self._announcer = Announcer(self.address, self._allowed_keys.own)
+    def _run_aside(self, call: Callable[[], None]) -> None:
+        self._loop.run_in_executor(None, call)
 
     def _configure(self, config: NodeConfig) -> None:
         """Take up a release's settings in place. The loader has applied them to the workers."""
@@ -287,14 +270,7 @@ class NodeLoop:
         self._links.use_neighbours(self.machine.node.peers.neighbours)
         self._delays.flush()  # or later messages could overtake those on the former links
 
-        if not (config.discover or config.announce):
-            # That takes too long for the event loop.
-            self._loop.run_in_executor(None, _close_all, self._browser, self._announcer)
-            self._browser = self._announcer = None
-            self._announced = ()
-            if config.finds_edges:
-                self._tell_edges()
-        self._start_discovery()
+        self._addresses.configure(config)
         log_state("the node has applied other settings", {})
 
     def _configure_machine(self) -> None:
@@ -385,73 +361,6 @@ class NodeLoop:
         self._fallbacks += [
             f"--backend names {name}, which is no model of the site" for name in unknown
         ]
-
-    def _follow_membership(self, at_s: float) -> None:
-        """Follow changes of the site's addresses.
-
-        These are the addresses of the edges in the keyring, the controller, and an edge's cloud.
-        """
-        if self._keyring is not None and self._keyring.list_edges() != self._in_keyring:
-            self._in_keyring = self._keyring.list_edges()
-            self._tell_edges()
-        if self._configurator is None:
-            return
-
-        ends = self._sockets.redirect(
-            "controller", self._config.controller.encode(), self._configurator.controller
-        )
-        for event in ends:
-            self._handle(event)
-        if self._config.tier == "edge":
-            self._follow_clouds(self._configurator.upstreams, at_s)
-
-    def _follow_sharing(self, at_s: float) -> None:
-        """Open or close a device's port for neighbours, and tell the state machine who they are."""
-        configurator = self._configurator
-        sharing = read_sharing(self._config) if configurator is None else configurator.sharing
-        if sharing == self._sharing:
-            return
-
-        self._sharing = sharing
-        try:
-            if former := self._sockets.share(sharing):
-                self._loop.run_in_executor(None, former.close)
-        except InvalidConfig as exc:
-            log_state("the device cannot lend", {"reason": str(exc)}, "error")
-        if configurator is not None and self._sockets.lending is not None:
-            configurator.note_lending(self._sockets.lending.router.address)
-
-        addresses = {one.name: one.addresses[0] for one in sharing.neighbours} if sharing else {}
-        self._handle(events.NeighboursNamed(addresses=addresses, at_s=at_s))
-        self._links.use_neighbours(self.machine.node.peers.neighbours)
-        log_state("the device has other neighbours", {"names": ", ".join(addresses) or "none"})
-
-    def _follow_clouds(self, addresses: tuple[str, ...], at_s: float) -> None:
-        """Connect an edge to one of these clouds. It keeps serving if it gets or loses all."""
-        peers = self.machine.node.peers
-        if addresses and peers.up is None:
-            topology = self._config.topology
-            name = addresses[0].encode()
-            bytes_of = self._dependencies.bytes_of
-            peers.reset(Connection(topology.telemetry_period_s, topology.silence_s, name, bytes_of))
-            self._configure_machine()
-        if (up := peers.up) is None:
-            return
-
-        cloud = self._clouds.choose(addresses, at_s, works=up.takes_work)
-        for event in self._sockets.redirect("up", up.name, cloud):
-            self._handle(event)  # it fails the attempts that the former cloud has
-        if not addresses:
-            peers.reset(None)
-            self._configure_machine()
-
-    def _drop_revoked(self, at_s: float) -> None:
-        """Let a server drop the requests of the members whose keys have been revoked."""
-        if self._allowed_keys is None or isinstance(self.machine, DeviceMachine):
-            return
-        for member in self.machine.list_members():
-            if not self._allowed_keys.has_name(member):
-                self._handle(events.Revoked(member=member, at_s=at_s))
 
     def stop(self) -> None:
         """End `run` when the accepted requests are answered; the second call ends it at once.
@@ -702,17 +611,9 @@ class NodeLoop:
             result = self._trainer.done.popleft()
             self._handle(events.TrainerDone(result=result, at_s=time.perf_counter()))
 
-        if self._browser is not None and self._browser.addresses is not self._announced:
-            self._announced = self._browser.addresses
-            self._tell_edges()
-
+        self._addresses.read_announcements()
         while self._delays.released:
             self._send(self._delays.released.popleft())
-
-    def _tell_edges(self) -> None:
-        """Tell the state machine which edges are in the keyring or on the local network."""
-        addresses = (*self._in_keyring, *self._announced)
-        self._handle(events.Announced(addresses=addresses, at_s=time.perf_counter()))
 
     def _tick_if_due(self, at_s: float) -> float:
         """Pass a Tick to the state machine if one is due. Returns when the next one is."""
@@ -772,13 +673,8 @@ class NodeLoop:
 
         # First, so that it confirms no membership that is yet to be followed.
         condition = self._read_condition()
-        self._follow_membership(at_s)
-        self._follow_sharing(at_s)
-        self._drop_revoked(at_s)
+        self._addresses.follow(at_s)
         self._releases.tick(at_s)
-        if self._browser is not None:
-            # The first report is the node's own.
-            self._browser.has_edge = len(node.collect_telemetry(at_s)) > 1
 
         unmetered_address = self._config.controller if self._config.has_free_reports else ""
         tick = events.Tick(
@@ -851,6 +747,7 @@ class NodeLoop:
                 self._releases.cancel()
             case events.Connect():
                 self._sockets.connect(instruction)
+                self._links.use_neighbours(self.machine.node.peers.neighbours)
             case events.CutOff(peer=peer):
                 self._sockets.router.guard.cut_off(peer)
             case events.Note(text=text, details=details, level=level):
@@ -940,11 +837,6 @@ def run_node(
     # After a training job, collecting the objects of torch would delay the exit by a second.
     gc.freeze()
     return 0
-
-
-def _close_all(*parts: Browser | Announcer | None) -> None:
-    for part in filter(None, parts):
-        part.close()
 
 
 def _print_line(value: object) -> None:

@@ -26,7 +26,7 @@ from drlctl.envs.simulation.compiled.job import JobRun
 from drlctl.envs.simulation.compiled.quantities import EndedBatch
 from drlctl.envs.simulation.compiled.setup import Setup, check_no_cascades
 from drlctl.runtime.core.accounts import Accounts
-from drlctl.runtime.errors import InvalidDecision
+from drlctl.runtime.errors import InvalidConfig, InvalidDecision
 from drlctl.runtime.messages import Decision, Pin, TauSpec
 from drlctl.runtime.profiling.profile import Profile
 
@@ -72,8 +72,8 @@ class VectorSim:
     `varied_share`: the share of the episodes with other links and loads than the scenario's
     (envs/simulation/variation.py).
     `pin`: the pin of all decisions, which turns off failover.
-    Raises InvalidProfile if the profile does not fit the scenario, and InvalidDecision for
-    decisions that it does not cover.
+    Raises InvalidProfile if the profile does not fit the scenario, InvalidDecision for decisions
+    that it does not cover, and InvalidConfig for a scenario with neighbours.
     """
 
     def __init__(
@@ -90,6 +90,11 @@ class VectorSim:
         varied_share: float = 0.0,
         pin: Pin | None = None,
     ) -> None:
+        if scenario.topology.neighbours:
+            raise InvalidConfig(
+                "the compiled simulator does not model topology.neighbours; remove that key, or use"
+                " the event-driven simulator"
+            )
         self._varied_share = varied_share
         self.cost_model = build_action_set_costs(scenario, profile, split, decisions)
         self.decisions = self.cost_model.decisions

@@ -4,8 +4,9 @@ A neighbour's time is no cheaper than the device's own, and it gives work back w
 workers. So it is the route only where it pays:
 
 1. The server cannot safely answer with the full model, because it is lost, busy or far.
-2. The neighbour can finish one of the allowed variants on time.
-3. It would finish the most accurate of those sooner than the server, and than the device.
+2. The neighbour can finish a more accurate variant on time than the device, which has a backlog.
+   For the same variant, it must be the faster machine.
+3. It would finish that variant sooner than the server.
 
 The policy then sees the neighbour as the edge, and decides as on any other route. Late work is
 never sent to a neighbour, where it would be in the way of requests that can still be on time.
@@ -14,7 +15,8 @@ never sent to a neighbour, where it would be in the way of requests that can sti
 from __future__ import annotations
 
 import math
-from collections.abc import Container
+from collections.abc import Container, Sequence
+from weakref import WeakKeyDictionary
 
 from msgspec.structs import replace
 
@@ -22,22 +24,35 @@ from drlctl.runtime.artifacts.losses import Allowance
 from drlctl.runtime.core.device.backups import list_backup_decisions
 from drlctl.runtime.core.device.degradation import LossLimiter
 from drlctl.runtime.core.device.request import DeviceRequest
+from drlctl.runtime.core.device.safety_net import SafetyNet, find_last_delivery_s
 from drlctl.runtime.core.estimator import NOTHING_AHEAD, WorkAhead
 from drlctl.runtime.core.latency import SAFETY_SHARE, is_safe
 from drlctl.runtime.core.machine import NodeMachine
-from drlctl.runtime.core.node_spec import Plan
+from drlctl.runtime.core.node_spec import DEVICE, HostedModel, Plan
+from drlctl.runtime.core.peers.heartbeat import hurry
 from drlctl.runtime.core.peers.neighbours import has_version
 from drlctl.runtime.core.peers.table import Peer
 from drlctl.runtime.core.request import Attempt
 from drlctl.runtime.messages.common import LossLevel
+from drlctl.runtime.transport.codecs.video import CAMERA
 
 # The tuning constants are judgements, and do not come from measurements.
 WANTED_S = 20.0
-"""Neighbours get heartbeats in every period for this long after a request had no safe server."""
+"""The device wants to borrow for this long after a request had no safe server."""
+WANTED_PERIOD_S = 0.5
+"""The time between two heartbeats to a neighbour meanwhile.
+
+A lender announces its changes unasked, so heartbeats only keep that going, and show its loss.
+"""
 RESTING_S = 5.0
 """The time between two heartbeats to a neighbour while the servers suffice.
 
 It is enough to know its speed and its models. An old backlog costs only one refusal.
+"""
+FASTER_SHARE = 0.8
+"""A neighbour is the faster machine if it needs less than this share of the device's time.
+
+Equal devices seem to differ by a few percent, for which nobody should spend a neighbour's time.
 """
 TIE_SHARE = SAFETY_SHARE / 2
 """Neighbours whose responses differ by less than this share of the deadline count as equal.
@@ -45,15 +60,19 @@ TIE_SHARE = SAFETY_SHARE / 2
 Otherwise all devices would rush to the one that is a little faster.
 """
 
+_Ladders = dict[tuple[Allowance, LossLevel], list[tuple[Plan, Plan]]]
+"""The result of `_list_plans` for one version of a model, under each limit on losses."""
+
 
 class Borrowing:
     """Finds the neighbour that should get a request."""
 
-    def __init__(self, node: NodeMachine, limiter: LossLimiter) -> None:
+    def __init__(self, node: NodeMachine, limiter: LossLimiter, net: SafetyNet) -> None:
         self._node = node
+        self._net = net
         self._limiter = limiter
         self._wanted_until_s = -math.inf
-        self._plans: dict[tuple[str, Allowance, LossLevel], list[tuple[Plan, Plan]]] = {}
+        self._ladders = WeakKeyDictionary[HostedModel, _Ladders]()
 
     def choose(
         self,
@@ -70,65 +89,115 @@ class Borrowing:
             return None
         plans = self._list_plans(request)
         left_s = request.due_at_s - at_s
-        exact_s = self._estimate_s(request, plans[0][1], server, at_s, ahead)
+        exact_s = self._estimate_on_server_s(request, plans[0][1], server, at_s, ahead)
         if is_safe(exact_s, left_s, request.deadline_s):
             return None
 
-        self._wanted_until_s = at_s + WANTED_S
+        self._want(at_s)
         for local, offload in plans:
-            neighbour, latency_s = self.find_soonest(request, offload, at_s)
-            if is_safe(latency_s, left_s, request.deadline_s):
-                on_server_s = self._estimate_s(request, offload, server, at_s, ahead)
-                on_device_s = self._estimate_s(request, local, None, at_s, ahead)
-                return neighbour if latency_s < min(on_server_s, on_device_s) else None
+            borrowed = self._find_soonest(request, offload, at_s)
+            if borrowed is None:
+                return None
+
+            own = Attempt(request, local)
+            own_s = self._node.pipeline.estimator.update(own, None, at_s, ahead).local_s
+            can_stay = self._can_stay(own, at_s)
+            limit_at_s = at_s + FASTER_SHARE * own_s if can_stay else math.inf
+            on_server_s = self._estimate_on_server_s(request, offload, server, at_s, ahead)
+            limit_at_s = min(limit_at_s, at_s + on_server_s, find_last_delivery_s(request))
+            if borrowed.estimate.expected_at_s < limit_at_s:
+                return self._node.peers.find(borrowed.route)
+
+            # A cheaper variant would gain little over the backup, and block a whole neighbour.
+            is_only_busy = borrowed.estimate.least_s < request.deadline_s
+            if can_stay or on_server_s < left_s or (is_only_busy and request.claim is not None):
+                return None
         return None
 
-    def find_soonest(
-        self, request: DeviceRequest, plan: Plan, at_s: float, tried: Container[bytes | None] = ()
-    ) -> tuple[Peer | None, float]:
-        """The neighbour that would answer a plan first, and its latency; inf without one."""
-        best, best_s = None, math.inf
+    def _want(self, at_s: float) -> None:
+        """Keep the neighbours' reports current from now on."""
+        if at_s >= self._wanted_until_s:
+            for peer in self._node.peers.neighbours.values():
+                hurry(peer.connection.heartbeat, at_s)
+        self._wanted_until_s = at_s + WANTED_S
+
+    def _can_stay(self, own: Attempt, at_s: float) -> bool:
+        """Whether the device can finish an estimated attempt on time, and keep its reserve."""
+        request = own.request
+        assert isinstance(request, DeviceRequest)
+        latency_s = own.estimate.expected_at_s - at_s
+        if self._node.is_sick or not is_safe(
+            latency_s, request.due_at_s - at_s, request.deadline_s
+        ):
+            return False
+        return self._net.admits(own, at_s)
+
+    def list_retries(
+        self, request: DeviceRequest, tried: Sequence[Attempt], at_s: float
+    ) -> list[Attempt]:
+        """The decided offload on one more neighbour, if all its offloads have failed in time."""
+        offloads = [each for each in (*tried, *request.options) if each.plan.top > DEVICE]
+        if request.is_late or any(each.state != "ended" for each in offloads):
+            return []
+
+        decision = tried[0].plan.decision
+        cuts = decision.cuts[0], request.hosted.manifest.end(decision)
+        plan = request.hosted.plan(replace(decision, cuts=cuts))
+        retry = self._find_soonest(request, plan, at_s, [each.route for each in offloads])
+        if retry is None or retry.estimate.expected_at_s > find_last_delivery_s(request):
+            return []
+        return [retry]
+
+    def _find_soonest(
+        self, request: DeviceRequest, plan: Plan, at_s: float, asked: Container[bytes | None] = ()
+    ) -> Attempt | None:
+        """An estimated attempt on the neighbour that would answer first; None if none can."""
+        best, best_at_s = None, math.inf
         for peer in self._node.peers.neighbours.values():
-            if peer.name not in tried and not peer.breakers.avoids("edge", at_s):
-                latency_s = self._estimate_s(request, plan, peer, at_s)
-                if latency_s < best_s - TIE_SHARE * request.deadline_s:
-                    best, best_s = peer, latency_s
-        return best, best_s
+            is_avoided = peer.name in asked or peer.breakers.avoids("edge", at_s)
+            if is_avoided or not _can_compute(peer, request) or _lacks_speed(peer, request):
+                continue
+            attempt = Attempt(request, plan, peer.name)
+            expected_at_s = self._node.pipeline.estimator.update(attempt, peer, at_s).expected_at_s
+            if expected_at_s < best_at_s - TIE_SHARE * request.deadline_s:
+                best, best_at_s = attempt, expected_at_s
+        return best
 
     def choose_rest_s(self, rest_s: float, least_s: float, at_s: float) -> float:
         """The time between heartbeats to neighbours.
 
         `rest_s` is that for servers, and `least_s` the shortest that the traffic budget allows.
         """
-        return least_s if at_s < self._wanted_until_s else max(rest_s, RESTING_S)
+        if at_s < self._wanted_until_s:
+            return max(least_s, WANTED_PERIOD_S)
+        return max(rest_s, RESTING_S)
 
-    def _estimate_s(
-        self,
-        request: DeviceRequest,
-        plan: Plan,
-        peer: Peer | None,
-        at_s: float,
-        ahead: WorkAhead = NOTHING_AHEAD,
+    def _estimate_on_server_s(
+        self, request: DeviceRequest, plan: Plan, peer: Peer | None, at_s: float, ahead: WorkAhead
     ) -> float:
-        """The latency of a plan on a route; inf if the plan needs a peer that is of no use."""
-        if plan.top and (peer is None or not _can_compute(peer, request)):
+        """The latency of an offload to a server; inf without one that can compute it."""
+        if peer is None or not _can_compute(peer, request):
             return math.inf
-        if peer is not None and peer.connection.leads_to_cloud:
-            plan = request.hosted.plan(replace(plan.decision, cuts=(0, 0)))
-        estimate = self._node.pipeline.estimator.update(Attempt(request, plan), peer, at_s, ahead)
-        return estimate.expected_at_s - at_s
+
+        decision = plan.decision
+        if peer.connection.leads_to_cloud:
+            decision = replace(decision, cuts=(0, 0))
+        if request.video is not None:  # it stands for the plain input where packets cannot go
+            decision = replace(decision, codec=CAMERA)
+        attempt = Attempt(request, request.hosted.plan(decision))
+        return self._node.pipeline.estimator.update(attempt, peer, at_s, ahead).expected_at_s - at_s
 
     def _list_plans(self, request: DeviceRequest) -> list[tuple[Plan, Plan]]:
         """Each allowed variant on the device and as a whole offload, the most accurate first."""
         hosted = request.hosted
-        max_loss = self._limiter.find_max_loss(request)
-        key = hosted.key, hosted.allowance, max_loss
-        if key not in self._plans:
-            self._plans[key] = [
+        ladders = self._ladders.setdefault(hosted, {})
+        key = hosted.allowance, self._limiter.find_max_loss(request)
+        if key not in ladders:
+            ladders[key] = [
                 (hosted.plan(each), hosted.plan(replace(each, cuts=(0, each.cuts[1]))))
-                for each in list_backup_decisions(hosted.manifest, hosted.allowance, max_loss)
+                for each in list_backup_decisions(hosted.manifest, *key)
             ]
-        return self._plans[key]
+        return ladders[key]
 
 
 def _can_compute(peer: Peer, request: DeviceRequest) -> bool:
@@ -137,3 +206,10 @@ def _can_compute(peer: Peer, request: DeviceRequest) -> bool:
     if not (up.takes_work and up.last_telemetry):
         return False
     return has_version(up.last_telemetry[0], request.hosted.manifest.model, request.hosted.version)
+
+
+def _lacks_speed(peer: Peer, request: DeviceRequest) -> bool:
+    """Whether a peer has yet to measure the model. It would seem as fast as the model's builder."""
+    node = peer.connection.last_telemetry[0]
+    has_fixed_times = not node.capacities
+    return not has_fixed_times and request.hosted.version not in node.speeds

@@ -6,6 +6,7 @@ The dispatcher starts the fastest of them.
                     owner allows that loss; safety_net.py chooses it
     other server    the same decision on another route, or on the same one when its lost server is
                     back
+    neighbour       the same decision on one more neighbour, if that can still be on time
     other tier      the cloud in place of an edge that has had an error, and the edge in place of a
                     cloud that is full, broken or lost
 
@@ -31,6 +32,7 @@ from msgspec.structs import replace
 
 from drlctl.runtime.artifacts.manifest import Manifest
 from drlctl.runtime.core.device.backups import Backups
+from drlctl.runtime.core.device.borrowing import Borrowing
 from drlctl.runtime.core.device.degradation import LossLimiter
 from drlctl.runtime.core.device.request import ON_DEVICE, DeviceRequest
 from drlctl.runtime.core.device.safety_net import SafetyNet
@@ -61,8 +63,14 @@ class Failover:
     """
 
     def __init__(
-        self, node: NodeMachine, backups: Backups, net: SafetyNet, limiter: LossLimiter
+        self,
+        node: NodeMachine,
+        backups: Backups,
+        net: SafetyNet,
+        limiter: LossLimiter,
+        borrowing: Borrowing,
     ) -> None:
+        self._borrowing = borrowing
         self._node = node
         self._limiter = limiter
         self._backups = backups
@@ -94,6 +102,8 @@ class Failover:
             options.append(self._net.make_backup(request, at_s))
         if _may_send_again(request, tried):
             options += self._list_servers(request, first.plan, tried)
+        if self._node.peers.neighbours:
+            options += self._borrowing.list_retries(request, tried, at_s)
         return options
 
     def _list_pinned_backup(

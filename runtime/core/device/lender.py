@@ -4,11 +4,12 @@ To a neighbour it is an edge without a cloud: it answers pings, and Work with a 
 The jobs go into the device's one queue, as late work, so no estimate of the device counts them.
 
 1. Own requests come first. As soon as the device has a job of its own, all lent work is given back
-   with a Failure, so that its senders can still do something else.
+   with a Failure, so that its senders can still do something else. Only audits may have to wait.
 2. The device refuses work that its next own request would probably interrupt, work that cannot be
    on time, and all work while one of its budgets is scarce.
 3. Lent work is never passed on. It has a pipeline of its own, without peers and without hooks, so
    it enters neither the device's SLO nor its cache. Its energy and traffic count in the budgets.
+4. Neighbours that want to borrow hear of each change of the backlog at once.
 """
 
 from __future__ import annotations
@@ -16,11 +17,13 @@ from __future__ import annotations
 import math
 from collections.abc import Collection
 
+from msgspec import UNSET
 from msgspec.structs import replace
 
 from drlctl.runtime import messages
 from drlctl.runtime.core import accounts
 from drlctl.runtime.core.admission import refuse_if_late
+from drlctl.runtime.core.device.borrowing import WANTED_PERIOD_S
 from drlctl.runtime.core.device.ledger import Ledger
 from drlctl.runtime.core.device.outcomes import Outcomes
 from drlctl.runtime.core.events import Instruction, Received
@@ -48,6 +51,15 @@ SCARCE_DEBT = 0.25
 """With more debt in its energy or traffic account, 0..1, a device keeps the rest for itself."""
 CLOSED_S = 60.0
 """The backlog that a device reports while it lends nothing. No SLO outlasts it."""
+EAGER_S = 1.5 * WANTED_PERIOD_S
+"""A neighbour that has pinged within this time hears of each change, because it may borrow."""
+NEWS_SHARE, NEWS_S = 0.25, 0.01
+"""A change of the backlog is announced if it exceeds this share of a job, plus this time.
+
+Less is the spread of a job's duration, and costs a request little.
+"""
+UNASKED = -(1 << 50)
+"""The sequence number of a Pong that answers no ping. It is that of no probe or request either."""
 
 NEEDED_HERE = Failed("overload", "the neighbour needs its workers for its own requests")
 CLOSED = Failed("overload", "the neighbour is stopping, sick, or short of energy or traffic")
@@ -70,13 +82,17 @@ class Lender(ServerMachine):
         self._device = device
         self._ledger = ledger
         self._outcomes = outcomes
-        self._arrived_at_s = -math.inf
+        self._arrived_at_s = 0.0
         self._gap_s = math.inf
         """The time between the device's last two requests."""
         self._worked_at_s = -math.inf
         """When the device last had a job of its own."""
         self._job_s = 0.0
         """The expected time of the last job that a neighbour has asked for."""
+        self._pinged_at_s = -math.inf
+        self._announced_at_s = -math.inf
+        """When it will be free, as its neighbours were last told; inf while it lends nothing."""
+        self._reopens_at_s = math.inf
 
     def take_instructions(self) -> list[Instruction]:
         """Its messages since the last call."""
@@ -89,7 +105,9 @@ class Lender(ServerMachine):
     def on_message(self, event: Received) -> None:
         """Handle a message from a neighbour."""
         if isinstance(event.message, messages.Ping):
-            self._answer_ping(event, event.message)
+            self._pinged_at_s = event.at_s
+            self.node.down.register(event.peer, event.at_s)
+            self._send_pong(event.peer, event.message.sequence, event.at_s)
         else:
             self._on_event(event)
 
@@ -105,18 +123,22 @@ class Lender(ServerMachine):
         self._gap_s = gap_s
 
     def review(self, at_s: float) -> None:
-        """Give back the work that is in the device's way, or has timed out."""
-        has_own_job = bool(self._device.scheduler.list_own())
+        """Give back the work that is in the device's way or has timed out, and announce changes."""
+        has_own_job = self._has_own_job()
         if has_own_job:
             self._worked_at_s = at_s
-        if not self._requests:
-            return
 
-        for request, failed in self.node.pipeline.take_expired(at_s):
-            self._reply(request, failed, at_s)
-        if has_own_job or self._device.is_stopping:
-            for request in list(self._requests.values()):
+        if self._requests:
+            for request, failed in self.node.pipeline.take_expired(at_s):
+                self._reply(request, failed, at_s)
+            for request in list(self._requests.values()) if has_own_job else ():
                 self._reply(request, NEEDED_HERE, at_s)
+        self._announce(at_s)
+
+    @property
+    def next_tick_at_s(self) -> float:
+        """When `review` is due without another event."""
+        return min(self.node.pipeline.next_timeout_at_s, self._reopens_at_s)
 
     def keep_only(self, names: Collection[str], at_s: float) -> None:
         """Drop the work of the devices that are no longer neighbours."""
@@ -168,22 +190,30 @@ class Lender(ServerMachine):
 
     # ------------------------------------------------------------ spare capacity
 
+    def _is_open(self, at_s: float) -> bool:
+        return not (self._is_needed(at_s) or self._is_closed())
+
     def _is_closed(self) -> bool:
         balance = self._ledger.balance
         debt = max(accounts.measure_debt(balance.energy), accounts.measure_debt(balance.traffic))
         is_used_up = accounts.is_used_up(balance.energy) or accounts.is_used_up(balance.traffic)
         return self._device.is_stopping or self._device.is_sick or is_used_up or debt > SCARCE_DEBT
 
+    def _has_own_job(self) -> bool:
+        return not all(each.request.yields_to_lent for each in self._device.scheduler.list_own())
+
     def _is_needed(self, at_s: float) -> bool:
         """Whether the device has a job of its own, or expects one before a lent job would end."""
-        if self._device.scheduler.list_own():
+        if self._has_own_job():
             return True
-        if at_s > self._worked_at_s + ACTIVE_S:
+        if at_s >= self._find_stream_end_s():
             return False
+        return self._arrived_at_s + self._gap_s < at_s + self._estimate_lent_s(at_s) + self._job_s
 
-        lent_until_s = at_s + self._estimate_lent_s(at_s) + self._job_s
-        has_stream = at_s < self._arrived_at_s + OVERDUE_GAPS * self._gap_s
-        return has_stream and self._arrived_at_s + self._gap_s < lent_until_s
+    def _find_stream_end_s(self) -> float:
+        """When the device stops expecting another job of its own."""
+        overdue_at_s = self._arrived_at_s + OVERDUE_GAPS * self._gap_s
+        return min(self._worked_at_s + ACTIVE_S, overdue_at_s)
 
     def _estimate_lent_s(self, at_s: float) -> float:
         """The wait of a further job behind the work that is lent already."""
@@ -200,20 +230,41 @@ class Lender(ServerMachine):
 
     # ------------------------------------------------------------ replying
 
-    def _answer_ping(self, event: Received, ping: messages.Ping) -> None:
-        """Report the device as an edge that has nothing upstream."""
-        self.node.down.register(event.peer, event.at_s)
-        receipt = self._make_receipt(event.peer, event.member, event.at_s)
-        assert receipt is not None, "the sender is registered"
+    def _announce(self, at_s: float) -> None:
+        """Tell the neighbours that want to borrow if their last report no longer holds.
+
+        A burst has a request every few heartbeats, so without this most would go to a device that
+        another has just taken.
+        """
+        self._reopens_at_s = math.inf
+        if at_s > self._pinged_at_s + EAGER_S:
+            return
+
+        is_open = self._is_open(at_s)
+        stream_ends_at_s = self._find_stream_end_s()
+        if not is_open and at_s < stream_ends_at_s:
+            self._reopens_at_s = stream_ends_at_s
+        free_at_s = at_s + self._estimate_lent_s(at_s) if is_open else math.inf
+        announced_at_s = max(at_s, self._announced_at_s)
+        if not math.isclose(free_at_s, announced_at_s, abs_tol=NEWS_SHARE * self._job_s + NEWS_S):
+            self._announced_at_s = free_at_s
+            for peer in self.node.down.list_heard(at_s - EAGER_S):
+                self._send_pong(peer, UNASKED, at_s)
+
+    def _send_pong(self, peer: bytes, sequence: int, at_s: float) -> None:
+        """Report the device to a registered neighbour, as an edge that has nothing upstream."""
+        receipt = self._make_receipt(peer, "", at_s)
+        assert receipt is not None, "the neighbour is registered"
         as_edge = replace(
-            self._device.make_own_telemetry(event.at_s),
+            self._device.make_own_telemetry(at_s),
             tier="edge",
             backlog_s=receipt.backlog_s,
             tenants=(),
+            has_video=UNSET,  # it keeps no decoders for the streams of others
             capacities=receipt.capacities,
         )
-        pong = messages.Pong(sequence=ping.sequence, nodes=(as_edge,), links=(), receipt=receipt)
-        self.node.out.append(self.node.down.send_control(event.peer, pong))
+        pong = messages.Pong(sequence=sequence, nodes=(as_edge,), receipt=receipt)
+        self.node.out.append(self.node.down.send_control(peer, pong))
 
     def _make_receipt(self, peer: bytes, member: str, at_s: float) -> Receipt | None:
         """The receipt with the backlog that lent work would meet."""
@@ -221,8 +272,7 @@ class Lender(ServerMachine):
         if receipt is None:
             return None
 
-        is_open = not (self._is_closed() or self._is_needed(at_s))
-        backlog_s = self._estimate_lent_s(at_s) if is_open else CLOSED_S
+        backlog_s = self._estimate_lent_s(at_s) if self._is_open(at_s) else CLOSED_S
         # The pressure of the device's own requests is no reason for others to degrade.
         capacities = {key: replace(each, pressure=0.0) for key, each in receipt.capacities.items()}
         return replace(receipt, backlog_s=backlog_s, capacities=capacities)

@@ -105,9 +105,9 @@ class DeviceMachine:
         self._limiter = LossLimiter(node, self.ledger)
         backups = Backups(node, self._limiter)
         self.net = SafetyNet(node, backups, self._limiter)
-        failover = Failover(node, backups, self.net, self._limiter)
+        self._borrowing = Borrowing(node, self._limiter, self.net)
+        failover = Failover(node, backups, self.net, self._limiter, self._borrowing)
         self.intake = Intake(node, assigner, self.ledger)
-        self._borrowing = Borrowing(node, self._limiter)
         self.dispatcher = Dispatcher(node, backups, self.net, self.ledger, self._borrowing)
         routes = Routes(node, self.dispatcher, backups)
         self.observer = Observer(
@@ -679,7 +679,7 @@ class DeviceMachine:
         dispatcher = self.dispatcher
         return min(
             self.node.next_tick_at_s,
-            self.lender.node.pipeline.next_timeout_at_s,
+            self.lender.next_tick_at_s,
             dispatcher.retry_at_s if dispatcher.queues else math.inf,
             self.net.next_at_s if self.net.insured else math.inf,
             *dispatcher.timers.values(),

@@ -252,6 +252,8 @@ class SafetyNet:
             index = len(rungs) - 1
         elif request.claim is None:
             index = reserve.choose_rung(rungs, wait_s, request.due_at_s - at_s)
+        elif any(each.is_on_neighbour and each.state == "upstream" for each in request.attempts):
+            index = -1  # a device borrows because its own time is scarce
         else:
             available_s = self.find_spare_s(request, at_s) - wait_s
             index = reserve.choose_insured_rung(

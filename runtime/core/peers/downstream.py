@@ -203,6 +203,10 @@ class Downstream:
         """The nodes of the downstream tier. Some may have gone."""
         return list(self._nodes)
 
+    def list_heard(self, since_s: float) -> list[bytes]:
+        """The nodes that have pinged since this time."""
+        return [peer for peer, node in self._nodes.items() if node.pinged_at_s >= since_s]
+
     def send_control(self, peer: bytes, message: Message, request_id: int = -1) -> Send:
         """Send a message without a payload.
 

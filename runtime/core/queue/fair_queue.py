@@ -87,6 +87,8 @@ class Waiting(msgspec.Struct, eq=False, kw_only=True):
     """Jobs with the same key may run as a batch; None: runs alone."""
     keeps_place: bool = False
     """Whether no job may overtake it."""
+    is_lent: bool = False
+    """Whether a device computes it for a neighbour."""
     order: int = 0
     """Rank by arrival. The queue sets it."""
     expected_s: float = 0.0

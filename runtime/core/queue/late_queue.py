@@ -75,6 +75,8 @@ class LateQueue:
         if not harmless:
             return None
 
+        # Lent work has a deadline to meet, and waits only beside the device's audits.
+        harmless = [item for item in harmless if item.is_lent] or harmless
         # Round robin: the next member in alphabetical order, and after the last one the first.
         item = min(harmless, key=lambda each: (each.member <= self._last_member, each.member))
         self._last_member = item.member

@@ -160,7 +160,14 @@ class Scheduler:
         return refusal
 
     def queue_lent(self, attempt: Attempt, at_s: float) -> None:
-        """Queue an attempt that a device computes for a neighbour. It takes no tenant's quota."""
+        """Queue an attempt that a device computes for a neighbour.
+
+        It takes no tenant's quota, and preempts the audits that can wait.
+        """
+        for worker, job in self.running.items():
+            if all(each.request.yields_to_lent for each in job.attempts.values()):
+                self._stop(worker, job)
+
         attempt.state = "queued"
         self.queued[attempt.request.request_id] = attempt
         self.queue.late.jobs.append(self._make_waiting(attempt, at_s))
@@ -204,6 +211,7 @@ class Scheduler:
             job=self._make_run(attempt),
             capacity=capacity,
             work_s=emulated_slowdown * (stages_s + decoding_s),
+            is_lent=request.is_lent,
             member=request.member,
             tenant=self._spec.tenancy.choose_lane(request.tenant),
             offered_at_s=at_s,

@@ -453,7 +453,8 @@ class TenantQueue:
     def _start_late(self, at_s: float) -> list[Run]:
         """Start a late job if one may run. While more wait, drop those that would time out."""
         while (item := self.late.take_next(self.pool, at_s)) is not None:
-            needed_s = LATE_RESERVE * item.capacity.slowdown.estimate(at_s) * item.work_s
+            reserve = 1.0 if item.is_lent else LATE_RESERVE  # it was admitted for its deadline
+            needed_s = reserve * item.capacity.slowdown.estimate(at_s) * item.work_s
             may_time_out = at_s + needed_s > item.due_at_s
             if self.late.jobs and self._admission and may_time_out:
                 self.dropped.append(item.job)
