@@ -253,6 +253,8 @@ def test_on_a_site(run: Run, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) ->
         assert [edge.address for edge in device.status().edges if edge.state == "in use"] == [
             nodes.addresses["yard"]
         ]
+        run("""release --set 'topology.neighbours=["cam-*"]'""", "")
+        assert read_site_scenario(site).topology.neighbours == ("cam-*",)
         pytest.importorskip("zeroconf", reason="discovery needs the extra mdns")
         run("release --set site.discovery=true", "--no-canary")
         assert read_site_scenario(site).site.discovery

@@ -53,6 +53,7 @@ RUN_ELSEWHERE = {
     "busy_site": "benchmarks/test_busy_site.py",
     "cameras": "benchmarks/test_cameras.py",
     "many_devices": "drlctl/controller/test_many_devices.py",
+    "neighbours": "benchmarks/test_neighbours.py",
     "onnx_operators": "conformance/test_onnx_operators.py",
     "outages": "benchmarks/test_outages.py",
     "replay": "benchmarks/test_replay.py",
