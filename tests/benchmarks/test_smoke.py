@@ -274,6 +274,14 @@ def test_int8_accuracy(run: Run, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
     assert "fp32" in run("int8_accuracy net colours")
 
 
+def test_ladder(run: Run, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("DRLCTL_MODELS", str(tmp_path / "models"))
+    text = f"{SIGNATURE} {{ {BODY} }}"
+    add_from_text(tmp_path, "net", text, colours(tmp_path), EYE[::-1], preprocess="imagenet")
+    assert "| net | webp30 |" in run("ladder colours net --images images.csv.gz")
+    assert b"webp30 agrees" in gzip.decompress(Path("images.csv.gz").read_bytes())
+
+
 def test_keys(run: Run) -> None:
     assert "1 MB" in run("keys", ROUNDS=1, REPEATS=1)
 
