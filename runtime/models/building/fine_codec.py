@@ -1,7 +1,7 @@
 """The choice of a model's finer codec for images, between JPEG and WebP.
 
-On photographs, WebP sends a third fewer bytes and changes fewer predictions. But its encoder takes
-more than ten times as long, and some networks react more to its smoothing than to JPEG's blocks.
+On photographs, WebP sends 30 % fewer bytes, and changes about as many predictions. But its encoder
+takes four times as long, and networks differ in which of the two they tolerate better.
 """
 
 from __future__ import annotations
