@@ -2,7 +2,8 @@
 
 A device can take turns between two variants, and so reach any point between them in time and in
 agreement. A resolution below that line is of use only if the slower of the two does not fit the
-deadline. So it is dropped only if it is clearly below, on every kind of processor.
+deadline. So it is dropped if it is clearly below on every kind of processor, and if a device with
+such a deadline loses little.
 """
 
 from __future__ import annotations
@@ -24,6 +25,8 @@ MIN_SHORTFALL = 0.5
 They are computed as for separate examples. Variants fail on the same ones, so the real error of a
 difference is smaller.
 """
+MAX_STEP = 0.1
+"""The most agreement that a device may lose if a dropped rung was the slowest that fit its SLO."""
 
 
 class _Rung(NamedTuple):
@@ -53,13 +56,17 @@ def find_useless_rungs(
         name: each for name, each in variants.items() if name not in reasons and not each.flaw
     }
     machines = [_list_rungs(usable, int8_time) for int8_time in (None, *INT8_TIMES)]
-    for name in usable.keys() & set(on_trial):
+    best_below = 0.0  # the agreement of the faster rungs that stay
+    for name in sorted(usable, key=lambda name: -usable[name].saved_time):
         pairs = [_find_better_pair(name, rungs) for rungs in machines]
-        if all(pairs):
+        is_small_step = usable[name].agreement - best_below <= MAX_STEP
+        if name in on_trial and is_small_step and all(pairs):
             reasons[name] = (
                 f"taking turns between {' and '.join(pairs[0])} agrees with the full model more"
                 " often in the same time"
             )
+        else:
+            best_below = max(best_below, usable[name].agreement)
     return {name: reasons[name] for name in variants if name in reasons}
 
 

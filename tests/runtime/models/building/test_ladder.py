@@ -33,7 +33,7 @@ def find_dropped(variants: dict[str, Evidence], *, are_named: bool = False) -> d
 
 def test_a_rung_gives_way_to_a_pair_unless_that_may_be_noise_or_the_user_has_named_it() -> None:
     def make(num: int) -> dict[str, Evidence]:
-        points = {"int8": (0.95, 0.5), "int8-128": (0.6, 0.3), "int8-96": (0.35, 0.1)}
+        points = {"int8": (0.95, 0.5), "int8-128": (0.55, 0.2), "int8-96": (0.5, 0.1)}
         return {name: measured(*point, num=num) for name, point in points.items()}
 
     assert find_dropped(make(400)) == {
@@ -44,15 +44,21 @@ def test_a_rung_gives_way_to_a_pair_unless_that_may_be_noise_or_the_user_has_nam
     assert not find_dropped(make(400), are_named=True)
 
 
+def test_a_rung_below_the_line_stays_for_devices_that_have_no_time_for_the_next() -> None:
+    points = {"int8": (0.95, 0.6), "int8-160": (0.62, 0.35), "int8-128": (0.55, 0.25)}
+    variants = {name: measured(*point) for name, point in points.items()}
+    assert list(find_dropped(variants | {"student": measured(0.48, 0.08)})) == ["int8-128"]
+
+
 def test_a_rung_stays_if_it_pays_on_another_processor() -> None:
     """Here int8 gains nothing, so fp32 and the student beat int8-160. With VNNI they do not."""
     variants = {
         "int8": measured(0.8, 1.1),
-        "int8-160": measured(0.65, 0.55),
-        "student": measured(0.5, 0.1),
+        "int8-160": measured(0.69, 0.55),
+        "student": measured(0.6, 0.1),
     }
     assert not find_dropped(variants)
-    assert list(find_dropped(variants | {"int8-160": measured(0.51, 0.55)})) == ["int8-160"]
+    assert list(find_dropped(variants | {"int8-160": measured(0.61, 0.55)})) == ["int8-160"]
 
 
 def test_a_rung_that_degradation_cannot_use_replaces_none() -> None:
