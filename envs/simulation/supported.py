@@ -62,8 +62,8 @@ def choose_training_steps(scenario: Scenario) -> int:
 def list_unmodelled(scenario: Scenario) -> tuple[str, ...]:
     """The scenario's features that no simulator models."""
     features = []
-    if scenario.lossy.under_pressure:
-        features.append("lossy.under_pressure (the load of a site's audits)")
+    if scenario.lossy.under_pressure and not scenario.workload.soft_slo:
+        features.append("lossy.under_pressure (the load of audits, with hard deadlines)")
     if scenario.lossy.agreement:
         features.append("lossy.agreement (what a site's cascades learn from its traffic)")
 

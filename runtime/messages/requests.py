@@ -303,7 +303,7 @@ class Work(Tagged, kw_only=True, omit_defaults=True):
     keeps_place: bool = False
     """Whether requests with earlier deadlines may not overtake it.
 
-    Urgent audits and emulated background load set it.
+    Emulated background load sets it.
     """
     deadline_s: NotNegative = 0.0
     """The time that the request had at first, which tells urgent requests from patient ones.

@@ -10,6 +10,7 @@ from drlctl.runtime.core.node_spec import HostedModels
 from drlctl.runtime.messages import Tier
 from drlctl.runtime.node.build import NodeDependencies, build_machine
 from drlctl.runtime.node.emulation import EmulatedLinks
+from drlctl.runtime.node.features.audits import Auditor
 from drlctl.runtime.transport.emulated_link import EmulatedLink
 
 
@@ -28,6 +29,10 @@ def build_simulated_nodes(
     for config in constants.configs:
         tier = config.tier
         machine = build_machine(config, _build_dependencies(constants, tier))
+        if tier == "device":
+            # Audits are late work. The compiled simulator has none, and must give the same episodes
+            # wherever it can run.
+            machine.node.get_feature(Auditor).is_on = constants.scenario.workload.soft_slo
         links = EmulatedLinks(config, overheads_s, shared_links)
         nodes[config.name] = SimulatedNode(
             clock,

@@ -2,9 +2,14 @@
 
 It withdraws a lossy choice whose agreement has collapsed.
 
-An audit is a request of the device itself, with the privacy limit of the original. It waits until
-the machines are idle, and gives way to requests. But a site degrades when it is busy, so after many
-unchecked responses the next audit is urgent, and nothing overtakes it.
+An audit is a request of the device itself, with the privacy limit of the original. It is late work,
+so every request overtakes or preempts it. What cannot be preempted, an upload or a job on an
+accelerator, must be short. Usually an audit also waits until the machines are idle. But a site
+degrades when it is busy, so after many unchecked responses the next audit is urgent, and takes any
+spare capacity.
+
+Episodes have audits too, for their load. Their results are not kept, because the inputs of an
+experiment tell nothing about the application's.
 
 Responses of cascades are audited even if they are not degraded, but only the urgent share.
 Such audits recalibrate the cascade, which is therefore never withdrawn.
@@ -28,18 +33,20 @@ from msgspec.structs import replace
 from drlctl.runtime.artifacts.losses import estimate_agreement
 from drlctl.runtime.artifacts.reading import BOXES, LABELS
 from drlctl.runtime.core.accounts import is_used_up, measure_debt
+from drlctl.runtime.core.device.baselines import decide_baseline
 from drlctl.runtime.core.device.machine import DeviceMachine
 from drlctl.runtime.core.device.request import DeviceRequest
 from drlctl.runtime.core.events import Inspect, Instruction, Tick
 from drlctl.runtime.core.node_spec import DEVICE, Plan
 from drlctl.runtime.core.plugins import Extension, Notice, RequestHook
+from drlctl.runtime.core.queue.late_queue import QUIET_S, SLACK_SHARE, TRICKLE_SHARE
 from drlctl.runtime.core.request import Attempt
 from drlctl.runtime.errors import InvalidInput, MalformedMessage
 from drlctl.runtime.inference.audit_log import AuditLog
 from drlctl.runtime.inference.boxes import are_objects, drop_duplicates
 from drlctl.runtime.inference.predictions import find_best_class, omit_outputs
 from drlctl.runtime.inference.quality import KINDS, make_prediction_kind
-from drlctl.runtime.messages import Decision, make_local_id
+from drlctl.runtime.messages import TIERS, Decision, make_local_id
 from drlctl.runtime.messages.common import LossLevel
 from drlctl.runtime.messages.goals import MAX_AUDIT_VIEWS, AuditView, GoalState, GoalView
 from drlctl.runtime.transport.codecs.payload import Payload, unpack
@@ -51,11 +58,6 @@ URGENT_AFTER, BLIND_AFTER = 40, 200
 
 After URGENT_AFTER, the next audit is urgent. That limit shrinks as the suspicion of a choice grows.
 After BLIND_AFTER, the device reports a risk.
-"""
-MAX_DELAY = 10
-"""The most degraded responses for which an urgent audit waits for a gap between requests.
-
-Only an audit that needs the device waits.
 """
 UNKNOWN_AGREEMENT = 0.5
 """Expected of a choice that the build has not measured."""
@@ -69,7 +71,13 @@ MAX_VERSIONS = 32
 
 The least recently used one is dropped.
 """
-DEADLINE_S = 30.0
+LONGEST_S = 30.0
+"""An audit that would take longer does not begin."""
+PATIENCE_FACTOR, PATIENCE_S = 2.0, 1.0
+"""An audit is given up after this many times its expected duration, plus this time.
+
+Each request preempts it, so between frequent ones it would begin again and again.
+"""
 
 
 class _Sample(NamedTuple):
@@ -82,9 +90,14 @@ class _Sample(NamedTuple):
     def choice(self) -> str:
         return self.request.losses if self.request.cascade is not None else self.plan.losses
 
+    @property
+    def stream(self) -> tuple[str, bool]:
+        """The model's version, and whether the request is part of an episode."""
+        return self.request.hosted.version, self.request.caller.has_episode
+
 
 class Auditor(Extension, RequestHook[DeviceRequest]):
-    """Audits the degraded responses to applications."""
+    """Audits the degraded responses of a device."""
 
     handles = (Tick,)
 
@@ -92,12 +105,17 @@ class Auditor(Extension, RequestHook[DeviceRequest]):
         self._device = device
         self._node = device.node
         self._ledger = device.ledger
-        self.random = random.Random()
-        """Chooses the samples. A simulation may seed it."""
+        self.is_on = True
+        self.random = random.Random(0)
+        """Chooses the samples. It has a seed, so that simulated episodes repeat."""
         self._ids = itertools.count()
         self._waiting: deque[_Sample] = deque(maxlen=MAX_WAITING)
-        self._unchecked = Counter[str]()
-        """Model version -> the number of its degraded responses since its last audit."""
+        self._unchecked = Counter[tuple[str, bool]]()
+        """`_Sample.stream` -> the number of its degraded responses since its last audit."""
+        self._quiet_at_s = -math.inf
+        """From when the load counts as over, unless another request ends."""
+        self._device_rests_until_s = -math.inf
+        """Until when no audit runs on a busy device, because the last one has found no gap."""
         self._ticked_at_s = math.inf
         self._running: DeviceRequest | None = None
 
@@ -119,14 +137,18 @@ class Auditor(Extension, RequestHook[DeviceRequest]):
         """Sample a request, or evaluate an audit, and begin the next audit if there is room."""
         if request is self._running:
             self._running = None
+            if request.response is None and any(one.plan.top == DEVICE for one in request.attempts):
+                self._device_rests_until_s = at_s + (at_s - request.arrived_at_s) / TRICKLE_SHARE
             if request.response is not None:
                 self._compare(self._audited, request.response.outputs)
             if request.prediction is not None:
                 self._device.thresholds.add_check(
                     self._audited.request, request.prediction.prediction
                 )
-        elif computed is not None and computed.plan.losses:
-            self._sample(request, computed.plan)
+        else:
+            self._quiet_at_s = at_s + QUIET_S
+            if self.is_on and computed is not None and computed.plan.losses:
+                self._sample(request, computed.plan)
         if self._waiting:
             self._begin_next(at_s)
 
@@ -144,13 +166,8 @@ class Auditor(Extension, RequestHook[DeviceRequest]):
         return ()
 
     def _sample(self, request: DeviceRequest, plan: Plan) -> None:
-        # An audit needs a policy's decisions to choose from. The inputs of an experiment tell
-        # nothing about the application's.
-        if (
-            request.policy is None
-            or request.caller.has_episode
-            or request.submit.decision is not None
-        ):
+        has_decider = request.policy is not None or request.caller.has_episode
+        if not has_decider or request.submit.decision is not None:
             return
         if request.response is None or request.response.reused != "no":
             return
@@ -160,14 +177,14 @@ class Auditor(Extension, RequestHook[DeviceRequest]):
         if not is_degraded and request.cascade is None:
             return
 
-        self._unchecked[request.hosted.version] += 1
         sample = _Sample(replace(request), plan, request.response.outputs)
+        self._unchecked[sample.stream] += 1
         if self._is_urgent(sample) or (is_degraded and self.random.random() < SAMPLED_SHARE):
             self._waiting.append(sample)
 
-    def _is_urgent(self, sample: _Sample, delay: int = 0) -> bool:
+    def _is_urgent(self, sample: _Sample) -> bool:
         limit = URGENT_AFTER * min(1.0, math.exp(1 - self._find_log(sample).suspicion))
-        return self._unchecked[sample.request.hosted.version] >= limit + delay
+        return self._unchecked[sample.stream] >= limit
 
     def _find_log(self, sample: _Sample) -> AuditLog:
         """The log of a sample's choice, which is added if it is new."""
@@ -194,29 +211,17 @@ class Auditor(Extension, RequestHook[DeviceRequest]):
 
         self._audited = self._waiting.pop()
         original = self._audited.request
-        assert original.policy is not None
         hosted = original.hosted
-        decisions = [
-            one for one in original.policy.decisions if hosted.classify(one) == LossLevel.EXACT
-        ]
         times_s = {
-            one: self._expect_s(original, one, at_s, is_urgent=is_urgent) for one in decisions
+            one: self._expect_s(original, one, at_s, is_urgent=is_urgent)
+            for one in _list_exact_decisions(original)
         }
-        if (
-            min(times_s.values(), default=math.inf) > DEADLINE_S
-            or hosted not in self._node.models.held.values()
-        ):
+        least_s = min(times_s.values(), default=math.inf)
+        if least_s > LONGEST_S or hosted not in self._node.models.held.values():
             return
 
-        decision = min(decisions, key=times_s.__getitem__)
-        if (
-            hosted.plan(decision).top == DEVICE
-            and self._device.requests
-            and not self._is_urgent(self._audited, MAX_DELAY)
-        ):
-            self._waiting.append(self._audited)
-            return
-
+        decision = min(times_s, key=times_s.__getitem__)
+        expires_at_s = at_s + PATIENCE_FACTOR * least_s + PATIENCE_S
         caller = self._node.clients.find(b"auditor", 0)
         self._running = DeviceRequest(
             request_id=make_local_id(caller.number, next(self._ids)),
@@ -231,10 +236,9 @@ class Auditor(Extension, RequestHook[DeviceRequest]):
             omitted=original.omitted,
             sender=b"",
             arrived_at_s=at_s,
-            due_at_s=at_s + DEADLINE_S,
-            expires_at_s=at_s + DEADLINE_S,
-            is_late=not is_urgent,
-            keeps_place=True,
+            due_at_s=expires_at_s,
+            expires_at_s=expires_at_s,
+            is_late=True,
             submit=replace(original.submit, decision=decision),
             caller=caller,
         )
@@ -243,29 +247,41 @@ class Auditor(Extension, RequestHook[DeviceRequest]):
     def _expect_s(
         self, original: DeviceRequest, decision: Decision, at_s: float, *, is_urgent: bool
     ) -> float:
-        """The duration of an audit with this decision; infinite if it may not use the servers."""
+        """The duration of an audit with this decision; infinite if it may not run now."""
         attempt = Attempt(original, original.hosted.plan(decision))
         estimate = self._node.pipeline.estimator.update(attempt, self._node.peers.upstream, at_s)
-        if attempt.plan.top > DEVICE:
-            up = self._node.peers.up
-            servers = self._node.collect_telemetry(at_s)[1:]  # the first entry is the device's own
-            is_private = original.hosted.manifest.get_similarity(decision) > min(
-                original.max_similarity, self._node.limits.max_similarity
+        is_quiet = at_s >= self._quiet_at_s and not self._device.requests
+        # Requests would have to wait for what cannot be preempted.
+        longest_block_s = math.inf if is_quiet else SLACK_SHARE * original.submit.deadline_s
+
+        is_cpu = self._node.scheduler.capacities.find(original.hosted).is_cpu
+        if not is_cpu and estimate.local_s > longest_block_s:
+            return math.inf
+        if attempt.plan.top == DEVICE:
+            may_run = is_quiet or at_s >= self._device_rests_until_s
+        else:
+            may_run = estimate.link_s <= longest_block_s and self._may_offload(
+                attempt, at_s, is_urgent=is_urgent
             )
-            if (
-                up is None
-                or len(servers) < attempt.plan.top
-                or is_private
-                or measure_debt(self._ledger.balance.traffic) > LOW_DEBT
-            ):
-                return math.inf
-            sending_s = estimate.uplink_bytes / up.estimate.rate_bytes_per_s
-            if not is_urgent and (
-                sending_s > original.submit.deadline_s / 4
-                or any(server.num_waiting for server in servers)
-            ):
-                return math.inf
-        return estimate.expected_at_s - at_s
+        return estimate.expected_at_s - at_s if may_run else math.inf
+
+    def _may_offload(self, attempt: Attempt, at_s: float, *, is_urgent: bool) -> bool:
+        """Whether an audit's servers can be reached within the owner's limits.
+
+        Unless it is urgent, no work may wait on them.
+        """
+        original = attempt.request
+        assert isinstance(original, DeviceRequest)
+        servers = self._node.collect_telemetry(at_s)[1:]  # the first entry is the device's own
+        if self._node.peers.up is None or len(servers) < attempt.plan.top:
+            return False
+
+        similarity = original.hosted.manifest.get_similarity(attempt.plan.decision)
+        if similarity > min(original.max_similarity, self._node.limits.max_similarity):
+            return False
+        if measure_debt(self._ledger.balance.traffic) > LOW_DEBT:
+            return False
+        return is_urgent or not any(server.num_waiting for server in servers)
 
     def _compare(self, sample: _Sample, exact_outputs: Payload) -> None:
         """Record whether a response agrees with the exact one.
@@ -279,7 +295,9 @@ class Auditor(Extension, RequestHook[DeviceRequest]):
             return
 
         self._node.counters["audits"] += 1
-        del self._unchecked[hosted.version]
+        del self._unchecked[sample.stream]
+        if sample.request.caller.has_episode:
+            return
         if hosted.manifest.prediction_type in (BOXES, LABELS) and not (
             served.prediction.any() or exact.prediction.any()
         ):
@@ -327,7 +345,7 @@ class Auditor(Extension, RequestHook[DeviceRequest]):
             if log.agreed
         ]
         audits.sort(key=lambda each: (not each.is_withdrawn, -each.num_audited))
-        num_unchecked = max(self._unchecked[version] for version in versions.values())
+        num_unchecked = max(self._unchecked[version, False] for version in versions.values())
         note = (
             f"the last {num_unchecked} could not be audited" if num_unchecked >= BLIND_AFTER else ""
         )
@@ -347,6 +365,14 @@ class Auditor(Extension, RequestHook[DeviceRequest]):
                 audits=tuple(audits[:MAX_AUDIT_VIEWS]),
             )
         ]
+
+
+def _list_exact_decisions(request: DeviceRequest) -> list[Decision]:
+    """Those of the request's policy. In an episode without one: the full model on each tier."""
+    hosted = request.hosted
+    if request.policy is None:
+        return [decide_baseline(hosted.manifest, tier) for tier in range(len(TIERS))]
+    return [one for one in request.policy.decisions if hosted.classify(one) == LossLevel.EXACT]
 
 
 class _Summary(NamedTuple):
