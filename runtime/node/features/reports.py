@@ -40,8 +40,10 @@ from drlctl.runtime.core.events import (
 from drlctl.runtime.core.machine import NodeMachine
 from drlctl.runtime.core.peers.connection import Connection
 from drlctl.runtime.core.peers.heartbeat import find_next_multiple, hurry
+from drlctl.runtime.core.peers.link_estimate import JITTER_S
 from drlctl.runtime.core.peers.neighbours import report_neighbours
 from drlctl.runtime.core.plugins import Extension, Notice, RequestHook, RestChanged
+from drlctl.runtime.core.queue.late_queue import SLACK_SHARE
 from drlctl.runtime.host.software import SOFTWARE_VERSION
 from drlctl.runtime.messages import (
     IDLE_PERIOD_S,
@@ -579,7 +581,9 @@ class DeviceReports(Extension, RequestHook[DeviceRequest]):
         """
         up = self._node.peers.up
         is_exempt = self._is_free or self._releases.rollout.candidate or not report.ended
-        if up is None or is_exempt or not self._is_link_scarce(up, at_s):
+        if up is None or is_exempt:
+            return report
+        if not (self._is_link_scarce(up, at_s) or _would_block(up, report)):
             return report
 
         is_shared = _is_slow_and_shared(up)
@@ -640,6 +644,13 @@ class DeviceReports(Extension, RequestHook[DeviceRequest]):
             accounts.compute_pause_s(balance, accounts.HEARTBEAT_BYTES), IDLE_PERIOD_S
         )
         return replace(report, ended=(), origins=())
+
+
+def _would_block(up: Connection, report: DeviceReport) -> bool:
+    """Whether requests would wait too long behind this report, which nothing can preempt."""
+    sending_s = RECORD_BYTES * len(report.ended) / up.estimate.rate_bytes_per_s
+    deadline_s = min(each.deadline_s for each in report.ended)
+    return sending_s > max(SLACK_SHARE * deadline_s, JITTER_S)
 
 
 def _is_slow_and_shared(up: Connection) -> bool:
