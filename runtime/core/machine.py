@@ -26,6 +26,7 @@ from drlctl.runtime.core.clients import Clients, KnownClient
 from drlctl.runtime.core.episode_start import EpisodeStarts
 from drlctl.runtime.core.events import Event, Instruction, Received
 from drlctl.runtime.core.node_spec import HostedModels, NodeSpec
+from drlctl.runtime.core.peers.connection import PROBE
 from drlctl.runtime.core.peers.contention import compute_mean_jobs
 from drlctl.runtime.core.peers.downstream import Downstream
 from drlctl.runtime.core.peers.table import Peer, Peers
@@ -226,7 +227,11 @@ class NodeMachine:
             num_others=self.down.count_others(sender, at_s),
         )
         receipt = self.make_receipt(sender, event.member, at_s)
-        self.out.append(self.down.send_control(sender, replace(pong, receipt=receipt)))
+        pong = replace(pong, receipt=receipt, serves_others=self.down.serves_others(sender, at_s))
+        if is_probe and ping.echo:
+            self.out.append(self.down.send_payload(sender, -1, pong, PROBE))
+        else:
+            self.out.append(self.down.send_control(sender, pong))
 
     # ------------------------------------------------------------ peers
 
@@ -242,7 +247,8 @@ class NodeMachine:
             case messages.Result() | messages.Failure():
                 self.pipeline.on_reply(peer, message, event)
             case messages.Pong():
-                answers_probe = peer.on_pong(message, event.at_s)
+                echo_bytes = event.num_bytes if event.payload.frames else 0
+                answers_probe = peer.on_pong(message, event.at_s, echo_bytes)
                 if answers_probe:  # the start of an episode may be waiting for this measurement
                     self.out += self.episodes.answer()
             case messages.Ack():

@@ -375,6 +375,8 @@ class ServerMachine:
             return
 
         node.counters["results"] += 1
+        if not request.is_late and at_s <= request.due_at_s:
+            node.down.note_timely_response(request.sender, at_s)
         # A reused response has no attempt, so an empty one stands in for it.
         attempt = Attempt(request, request.plan) if computed is None else computed
         result = Result(

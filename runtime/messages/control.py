@@ -49,6 +49,8 @@ class Ping(Tagged, kw_only=True, omit_defaults=True):
 
     The receiver emulates the link of that name.
     """
+    echo: bool = False
+    """For a probe: whether the Pong should have a tensor too, which measures the way back."""
 
 
 class Pong(Tagged, kw_only=True):
@@ -73,6 +75,8 @@ class Pong(Tagged, kw_only=True):
     num_others: Count = 0
     """The number of downstream nodes, other than the receiver, with a recent heartbeat."""
     receipt: Receipt | None = None
+    serves_others: bool = False
+    """Whether it has lately answered a request of another node on time."""
 
 
 class Leaving(Tagged, kw_only=True):

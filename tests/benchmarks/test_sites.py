@@ -7,6 +7,7 @@ import subprocess
 import sys
 from pathlib import Path
 from statistics import fmean
+from typing import Any
 
 import pytest
 
@@ -20,7 +21,7 @@ from benchmarks.serving.sites.generator import (
     draw_site,
 )
 from benchmarks.serving.sites.nodes import SiteNodes, play_drlctl
-from benchmarks.serving.sites.physics import SitePhysics
+from benchmarks.serving.sites.physics import START_S, SitePhysics
 from benchmarks.serving.sites.rival import RivalSettings, play_rival, tune_rival
 from benchmarks.serving.sites.spec import Disturbance, Hardware, ModelSpec, SiteSpec
 from benchmarks.tables import read_table
@@ -313,3 +314,77 @@ def test_a_simulated_gpu_stalls_unless_its_batches_have_fixed_shapes() -> None:
     padded = RivalSettings("edge", connection_limit=160, max_batch=16)
     assert play_rival(site, padded, seed=1).compute_on_time_percent() > 99
     assert play_rival(site, padded._replace(shapes="any"), seed=1).compute_on_time_percent() < 70
+
+
+def make_camera(disturbance: Disturbance, **changes: Any) -> SiteSpec:
+    """Of its variants, only int8 meets the SLO on the device, where it takes 300 ms."""
+    site = SiteSpec(
+        rates_per_s=(2.5,),
+        slo_s=0.5,
+        edge=Hardware(4 / 3, cores=2, noise=0.02),
+        device=Hardware(10, noise=0.02),
+        uplink_mbit=50,
+        round_trip_s=0.02,
+        num_cameras=1,
+        disturbance=disturbance,
+        degrades=True,
+        duration_s=disturbance.end_s + 4,
+    )
+    return site._replace(**changes)
+
+
+def list_failures_s(site: SiteSpec) -> list[float]:
+    """When the requests arrived that were late or degraded."""
+    physics = SitePhysics(site, seed=1)
+    nodes = SiteNodes(physics)
+    physics.run(nodes.submit)
+    exact = {each.request_id for each in nodes.outcomes if not each.losses}
+    return [
+        request.at_s
+        for index, request in enumerate(physics.requests)
+        if index not in exact or physics.latencies_s[index] > site.slo_s
+    ]
+
+
+@pytest.mark.parametrize(
+    ("dip", "changes"),
+    [
+        (Disturbance("uplink dip", 1, 4, 0.005), {}),
+        (Disturbance("uplink dip", 1, 4.3, 0.06), {"request_bytes": 200_000}),
+        (Disturbance("downlink dip", 1, 6.2, 0.005), {"models": (ModelSpec(0.06, 50_000),)}),
+    ],
+    ids=["uplink", "large requests", "downlink"],
+)
+def test_responses_are_exact_a_second_after_a_link_has_recovered(
+    dip: Disturbance, changes: dict[str, Any]
+) -> None:
+    assert dip.start_s < max(list_failures_s(make_camera(dip, **changes))) <= dip.end_s + 1
+
+
+def test_no_audit_makes_a_request_late_in_an_outage() -> None:
+    site = make_camera(Disturbance("uplink dip", 1, 70, 0.0), duration_s=60)
+    assert play_drlctl(site, seed=1).compute_on_time_percent(from_s=4) == 100
+
+
+def test_reports_leave_a_slow_link_to_small_requests() -> None:
+    """A whole report would occupy the link for longer than the SLO, every two seconds."""
+    edge = Hardware(0.2, cores=2)
+    site = SiteSpec((10,), 0.15, edge, request_bytes=2000, uplink_mbit=1, num_cameras=1)
+    assert play_drlctl(site, seed=1).compute_on_time_percent() == 100
+
+
+def test_small_requests_on_a_busy_link_get_a_wrong_rate_corrected() -> None:
+    """One slow probe has set the rate to a hundredth, and no request is as large as a probe."""
+    site = SiteSpec((75,), 0.4, SMALL_GPU, Hardware(1000), request_bytes=3000, duration_s=1.5)
+    physics = SitePhysics(site, seed=1)
+    nodes = SiteNodes(physics)
+    link = nodes.hosts["device-0"].machine.node.peers.up.estimate
+
+    def mislead() -> None:
+        link.rate_bytes_per_s = 125_000
+        link.filter.s_per_byte = 1 / link.rate_bytes_per_s
+        link.measured_at_s = link.large_at_s = physics.clock.now_s
+
+    physics.clock.at(START_S + 1, mislead)
+    physics.run(nodes.submit)
+    assert link.rate_bytes_per_s > 10 * 125_000

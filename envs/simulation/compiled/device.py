@@ -36,6 +36,7 @@ from drlctl.envs.simulation.compiled.state import (
 from drlctl.runtime.core import accounts
 from drlctl.runtime.core.latency import OVERDUE_S
 from drlctl.runtime.core.peers import heartbeat
+from drlctl.runtime.core.peers.connection import PROBE_WIRE_BYTES
 from drlctl.runtime.core.reports.trends import ARRIVAL_SMOOTHING_S
 
 _BACKUP = -2
@@ -299,7 +300,7 @@ def end(sim: SimState, request: SimulatedRequest) -> None:
 
     if request.is_answered:
         safety_net.note_response(sim, sim.attempts[request.last_attempt])
-    hops.note_verdict(sim, request.node, not request.is_answered)
+    hops.note_verdict(sim, request)
     request.duration_s = env.now_s - request.arrival_s
     device.used_at_s = env.now_s
     remove_open(sim, request)
@@ -360,8 +361,11 @@ def set_rest(sim: SimState, node: int) -> None:
     elif not env.steps.has_begun:
         rest_s = max(rest_s, heartbeat.choose_rest_s(device.busy_until_s, idle_after_s, env.now_s))
 
+    probe_bytes = sim.nodes[node].num_hops * PROBE_WIRE_BYTES
+    probe_pause_s = accounts.compute_pause_s(device.balance, probe_bytes)
     for hop in hops.list_node_hops(sim, node):
         uplink = sim.hops[hop]
+        uplink.heartbeat.probe_pause_s = probe_pause_s
         # `set_rest` is true if the device was idle until now. Its last reports then count as new.
         if (
             heartbeat.set_rest(uplink.heartbeat, uplink.estimate, rest_s, env.now_s)

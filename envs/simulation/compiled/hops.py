@@ -18,8 +18,8 @@ from drlctl.envs.simulation.compiled.state import (
     LOCAL,
     NONE,
     PING,
+    PONG,
     PROBE,
-    RESULT,
     UPSTREAM,
     DeviceState,
     Direction,
@@ -29,6 +29,7 @@ from drlctl.envs.simulation.compiled.state import (
     QueueReport,
     ScheduledEvent,
     SimState,
+    SimulatedRequest,
     UpstreamReport,
 )
 from drlctl.runtime.core import accounts
@@ -162,7 +163,9 @@ def transmit(env: Environment, device: DeviceState, duration_s: float) -> float:
 def send_probe(sim: SimState, index: int) -> None:
     """Send a ping with a payload to measure the rate."""
     number = expect_ack(sim, index, PROBE_WIRE_BYTES)
-    send_up(sim, index, PROBE, NONE, PROBE_WIRE_BYTES).transfer = number
+    probe = send_up(sim, index, PROBE, NONE, PROBE_WIRE_BYTES)
+    probe.transfer = number
+    probe.is_echoed = link_estimate.wants_echo(sim.hops[index].estimate, sim.env.now_s)
 
 
 def tick(sim: SimState, index: int) -> int:
@@ -199,7 +202,8 @@ def tick(sim: SimState, index: int) -> int:
     ping.time_s = now_s
     ping.was_alone = not sim.hops[hop.owner].num_transfers
     charge_traffic(sim, index, accounts.HEARTBEAT_BYTES)
-    if ping.was_alone and heartbeat.take_probe(
+    is_unmeasured = not link_estimate.has_large_transfer(get_transfers(sim, index))
+    if is_unmeasured and heartbeat.take_probe(
         beat, hop.estimate, hop.upstream_report.num_others, now_s
     ):
         send_probe(sim, index)
@@ -248,16 +252,32 @@ def count_attempts(sim: SimState, hop: Hop) -> int:
     return number
 
 
-def note_verdict(sim: SimState, node: int, is_miss: bool) -> None:
+def note_verdict(sim: SimState, request: SimulatedRequest) -> None:
     """Count a request that has ended.
 
     After a miss, the estimates of the unused links are in doubt.
     """
-    for index in list_node_hops(sim, node):
+    constants = sim.env.constants
+    is_miss = not request.is_answered
+    for index in list_node_hops(sim, request.node):
         hop = sim.hops[index]
         congestion.add_verdict(hop.estimate.congestion, is_miss)
+        if not (is_miss or constants.is_pinned):
+            was_sent = request.uplink_bytes > 0
+            link_estimate.on_request_end(
+                hop.estimate, constants.deadline_s, was_sent, sim.env.now_s
+            )
+            plan_recheck(sim, index)
         if is_miss and hop.first_attempt == NONE and not sim.hops[hop.owner].num_transfers:
             heartbeat.retest(hop.heartbeat, hop.estimate, hop.queue.backlog_s, sim.env.now_s)
+
+
+def plan_recheck(sim: SimState, index: int) -> None:
+    """Ping early if requests avoid a hop's link, or small payloads contradict its rate."""
+    hop = sim.hops[index]
+    num_others = hop.upstream_report.num_others
+    transfers = get_transfers(sim, index)
+    heartbeat.plan_recheck(hop.heartbeat, hop.estimate, transfers, num_others, sim.env.now_s)
 
 
 def has_server(hop: Hop, tier: int) -> bool:
@@ -293,18 +313,17 @@ def _clear(line: tcp_model.Line) -> None:
 # ---------------------------------------------------------------- down
 
 
-def send_down(sim: SimState, index: int, kind: int, request: int) -> ScheduledEvent:
-    """Send a message to the lower node of a hop."""
+def send_down(sim: SimState, index: int, kind: int, request: int, num_bytes: int) -> ScheduledEvent:
+    """Send a message to the lower node of a hop. `num_bytes` is 0 if it has no payload."""
     env = sim.env
     hop = sim.hops[index]
-    if kind == RESULT:
-        at_s = (
-            queue_payload(sim, hop.down, env.constants.result_bytes, request, env.now_s)
-            + hop.overhead_s
-        )
+    if num_bytes:
+        at_s = queue_payload(sim, hop.down, num_bytes, request, env.now_s) + hop.overhead_s
     else:
         at_s = tcp_model.send_past_queue(hop.down.line, hop.down.trace, env.now_s)
-    return schedule(sim, kind, index, request, at_s)
+    message = schedule(sim, kind, index, request, at_s)
+    message.down_bytes = num_bytes
+    return message
 
 
 def note_message(hop: Hop, at_s: float) -> None:
@@ -338,7 +357,7 @@ def on_ack(sim: SimState, index: int, number: int, at_s: float) -> None:
 def on_receipt(sim: SimState, event: ScheduledEvent) -> None:
     """Take in the delayed acknowledgements and the queue report of a reply or a Pong."""
     hop = sim.hops[event.hop]
-    num_bytes = sim.env.constants.result_bytes if event.kind == RESULT else 0
+    num_bytes = event.down_bytes
     empty_at_s = link_estimate.date_receipt(hop.estimate, event.sent_at_s, num_bytes, event.at_s)
     place = event.first_arrival
     while place != NONE:
@@ -361,15 +380,19 @@ def on_receipt(sim: SimState, event: ScheduledEvent) -> None:
     if empty_at_s >= hop.queue_at_s:
         copy_queue(event.queue, hop.queue)
         hop.queue_at_s = empty_at_s
-    if event.kind == RESULT:
+    if num_bytes:
         charge_traffic(sim, event.hop, tcp_model.estimate_traffic(num_bytes))
+    if event.kind != PONG:
         link_estimate.on_response(hop.estimate, num_bytes, empty_at_s, event.at_s)
+        plan_recheck(sim, event.hop)
+    elif num_bytes:
+        link_estimate.on_echo(hop.estimate, num_bytes, empty_at_s, event.at_s)
 
 
 def on_pong(sim: SimState, event: ScheduledEvent) -> None:
     """Store the reports that only a Pong carries, and measure the link."""
     hop = sim.hops[event.hop]
-    hop.pong_at_s = event.at_s
+    hop.pong_at_s = event.at_s - (hop.estimate.down_s if event.down_bytes else 0.0)
     hop.upstream_report.mean_jobs = event.upstream_report.mean_jobs
     hop.upstream_report.others_share = event.upstream_report.others_share
     hop.upstream_report.others_load = event.upstream_report.others_load
@@ -380,10 +403,11 @@ def on_pong(sim: SimState, event: ScheduledEvent) -> None:
     # Only the Pong of a recent ping without a payload measures the round trip. Its `time_s` is when
     # the ping was sent.
     if event.transfer != NONE:
-        on_ack(sim, event.hop, event.transfer, event.at_s)
+        on_ack(sim, event.hop, event.transfer, hop.pong_at_s)
     elif event.time_s >= max(hop.pings_from_s, event.at_s - LONGEST_ROUND_TRIP_S):
         link_estimate.on_pong(hop.estimate, event.at_s - event.time_s, event.was_alone)
         forget_transfers(sim, event.hop, event.time_s)
+    plan_recheck(sim, event.hop)
 
 
 def copy_queue(source: QueueReport, target: QueueReport) -> None:

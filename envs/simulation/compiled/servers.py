@@ -17,6 +17,7 @@ from drlctl.envs.simulation.compiled.state import (
     PING,
     PONG,
     REFUSAL,
+    RESULT,
     Hop,
     ScheduledEvent,
     SimState,
@@ -25,6 +26,7 @@ from drlctl.envs.simulation.compiled.state import (
 )
 from drlctl.envs.workload import BACKGROUND_BUDGET_S
 from drlctl.runtime.core.peers import contention, link_estimate
+from drlctl.runtime.core.peers.connection import PROBE_WIRE_BYTES
 from drlctl.runtime.core.peers.downstream import SHORTEST_COUNT
 
 
@@ -113,16 +115,19 @@ def expire(sim: SimState, node: int) -> None:
 
 def reply(sim: SimState, attempt: SimulatedAttempt) -> None:
     """Tell the sender how an attempt has ended."""
-    _send_with_receipt(
-        sim, sim.attempts[attempt.downstream].hop, attempt.end, attempt.request
-    ).attempt = attempt.downstream
+    num_bytes = sim.env.constants.result_bytes if attempt.end == RESULT else 0
+    index = sim.attempts[attempt.downstream].hop
+    message = _send_with_receipt(sim, index, attempt.end, attempt.request, num_bytes)
+    message.attempt = attempt.downstream
     release(sim, attempt.request)
 
 
-def _send_with_receipt(sim: SimState, index: int, kind: int, request: int) -> ScheduledEvent:
+def _send_with_receipt(
+    sim: SimState, index: int, kind: int, request: int, num_bytes: int
+) -> ScheduledEvent:
     hop = sim.hops[index]
     server = sim.nodes[hop.upper]
-    message = hops.send_down(sim, index, kind, request)
+    message = hops.send_down(sim, index, kind, request, num_bytes)
     message.sent_at_s = sim.env.now_s
     message.first_arrival = hop.first_arrival
     hop.first_arrival = NONE
@@ -137,7 +142,8 @@ def on_ping(sim: SimState, event: ScheduledEvent) -> None:
     now_s = sim.env.now_s
     node = sim.hops[event.hop].upper
     server = sim.nodes[node]
-    pong = _send_with_receipt(sim, event.hop, PONG, NONE)
+    is_echoed = event.kind != PING and event.is_echoed
+    pong = _send_with_receipt(sim, event.hop, PONG, NONE, PROBE_WIRE_BYTES if is_echoed else 0)
     pong.transfer = event.transfer
     pong.time_s = event.time_s  # when the ping was sent
     pong.was_alone = event.was_alone

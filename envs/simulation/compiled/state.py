@@ -403,6 +403,10 @@ class ScheduledEvent:
 
     Only the payloads of its sender count.
     """
+    is_echoed: bool
+    """For a probe: whether its pong carries a payload too."""
+    down_bytes: int
+    """For a message that goes down: its size if it has a payload, or else 0."""
     sent_at_s: float
     first_arrival: int
     queue: QueueReport

@@ -13,7 +13,7 @@ from dataclasses import dataclass
 
 from drlctl.runtime.artifacts.manifest import Manifest
 from drlctl.runtime.core.peers.connection import PROBE_WIRE_BYTES
-from drlctl.runtime.messages import Decision, Message, Ping, Result, TensorSpec, Tier, Work
+from drlctl.runtime.messages import Decision, Message, Ping, Pong, Result, TensorSpec, Tier, Work
 from drlctl.runtime.profiling.profile import Profile
 from drlctl.runtime.transport.codecs import is_for_images
 from drlctl.runtime.transport.codecs.payload import IDENTITY, Payload
@@ -118,9 +118,9 @@ class SimulatedPayloads:
                 return len(payload.frames[0]) + HEADER_BYTES
             case Work(decision=decision, stage=stage):
                 return self.get_work_bytes(decision.variant, stage, decision.codec)
-            # Only a probe has a payload. A real one grows by a byte or two with its sequence
-            # number.
-            case Ping():
+            # Only a probe and its echo have a payload. A real one grows by a byte or two with its
+            # sequence number.
+            case Ping() | Pong():
                 return PROBE_WIRE_BYTES
             case Result():
                 return self._profile.result_bytes

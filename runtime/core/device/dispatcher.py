@@ -500,6 +500,7 @@ class Dispatcher:
 
     def _may_send_late(self, attempt: Attempt, peer: Peer, at_s: float) -> bool:
         """Whether late work may use the link now. If it is throttled, a timer is set."""
+        self._late_throttle.note_contention(peer.connection.contended_at_s)
         open_at_s = self._late_throttle.find_open_at_s(attempt.estimate.link_s)
         if at_s < open_at_s:
             self._retry_by(open_at_s)

@@ -3,8 +3,8 @@
 Each new miss closes the link to late work for a while. So in lasting overload no late work is sent,
 and late work that causes misses slows itself down. If the servers have answered no request on time
 lately, there is nothing to protect, and the link stays open for short transfers. A device that
-shares its server cannot see the others' responses. So it protects them for as long as it still
-offloads requests that might be on time.
+shares its server protects the others too: while it still offloads requests that might be on time,
+and while its pings wait behind other senders whose requests are on time.
 
 A transfer that would take too much of the other requests' slack follows the same rule as a long
 late job on an accelerator (queue/late_queue.py). It waits for a quiet time, or goes at a low rate.
@@ -43,7 +43,7 @@ class LateThrottle:
         self._paused_until_s = -math.inf
         self._protected_until_s = -math.inf
         self._offloaded_at_s = -math.inf
-        """When the last request that was not late went to a server."""
+        """When the last request that was not late used the link, also one of another device."""
         self._trickle_at_s = -math.inf
         """When the next long transfer of late work may go, even without a quiet time."""
         self._pause_s = 0.0
@@ -54,12 +54,12 @@ class LateThrottle:
     def note_offload(self, attempt: Attempt, num_others: int, at_s: float) -> None:
         """An attempt goes to a server, whose `num_others` other devices may share the link."""
         shared_s = attempt.estimate.link_s * (1 + num_others)
+        self._pause_s = PAUSE_FACTOR * shared_s
         if attempt.request.is_late:
             self._trickle_at_s = max(self._trickle_at_s, at_s + shared_s / TRICKLE_SHARE)
             return
 
         self._offloaded_at_s = at_s
-        self._pause_s = PAUSE_FACTOR * shared_s
         self._slack_s = attempt.request.deadline_s - attempt.estimate.least_s
         if num_others:
             # Otherwise each device without a timely response would fill a shared link with late
@@ -69,6 +69,11 @@ class LateThrottle:
     def note_timely_response(self, at_s: float) -> None:
         """A server has answered a request within its SLO."""
         self._protected_until_s = at_s + PROTECTED_S
+
+    def note_contention(self, at_s: float) -> None:
+        """At this time, other devices have used the link for requests that were on time."""
+        self._protected_until_s = max(self._protected_until_s, at_s + PROTECTED_S)
+        self._offloaded_at_s = max(self._offloaded_at_s, at_s)
 
     def note_miss(self, at_s: float) -> None:
         """A request has missed its SLO."""

@@ -54,8 +54,8 @@ from drlctl.runtime.core.events import (
     Tick,
 )
 from drlctl.runtime.core.machine import NodeMachine
-from drlctl.runtime.core.peers import heartbeat
-from drlctl.runtime.core.peers.connection import Connection
+from drlctl.runtime.core.peers import heartbeat, link_estimate
+from drlctl.runtime.core.peers.connection import PROBE_WIRE_BYTES, Connection
 from drlctl.runtime.core.peers.edge_choice import EdgeChoice
 from drlctl.runtime.core.peers.neighbours import use_neighbours
 from drlctl.runtime.core.plugins import RestChanged
@@ -308,7 +308,22 @@ class DeviceMachine:
             accounts.spend(self.ledger.balance.energy, self.outcomes.measure_joules(request))
         else:
             self.dispatcher.note_end(request, end, at_s)
+            if isinstance(end, Response) and at_s <= request.due_at_s and not request.is_late:
+                self._watch_links(request, at_s)
             self._send_outcome(request, end, at_s)
+
+    def _watch_links(self, request: DeviceRequest, at_s: float) -> None:
+        """Probe the slow links soon if the policy has kept a request off them.
+
+        After a miss, the dispatcher has them tested.
+        """
+        if request.computed is None or request.submit.decision is not None:
+            return
+        was_sent = any(attempt.sent_bytes for attempt in request.attempts)
+        for peer in self.node.peers.routes:
+            up = peer.connection
+            link_estimate.on_request_end(up.estimate, request.deadline_s, was_sent, at_s)
+            up.plan_recheck(at_s)
 
     def _send_outcome(self, request: DeviceRequest, end: Response | Failed, at_s: float) -> None:
         """Send a request's outcome to its client, show it to the policy, and count it."""
@@ -584,7 +599,8 @@ class DeviceMachine:
                 node.handle(event)
 
     def _on_server_message(self, event: Received) -> None:
-        if self.ledger.has_prices and isinstance(event.message, messages.Result):
+        is_echo = isinstance(event.message, messages.Pong) and bool(event.payload.frames)
+        if self.ledger.has_prices and (is_echo or isinstance(event.message, messages.Result)):
             self.ledger.charge_traffic(tcp_model.estimate_traffic(event.num_bytes))
         self.node.handle(event)
 
@@ -603,6 +619,10 @@ class DeviceMachine:
         self._set_rest(tick.at_s)
         if self.node.peers.neighbours:
             self._set_rest_of_neighbours(tick.at_s)
+        active = self.node.peers.active
+        pause_s = accounts.compute_pause_s(self.ledger.balance, len(active) * PROBE_WIRE_BYTES)
+        for peer in active:
+            peer.connection.heartbeat.probe_pause_s = pause_s
         self.node.handle(tick)
         self._choose_edge(tick)
 

@@ -3,7 +3,8 @@
     this node sends    the peer answers    this node learns
     Ping               Pong                the round-trip time, and the telemetry of the peer and of
                                            the upstream nodes
-    Ping with PROBE    Pong                the rate up, while no other payload measures it
+    Ping with PROBE    Pong                the rate up, while no other payload measures it, and the
+                                           rate down if it asks for an echo
     Work               Result or Failure   the peer's backlog and measured slowdown, and the rate
                                            down if the response is large
 
@@ -60,6 +61,11 @@ RESOLVED_BYTES_PER_S = 3e5
 A LAN then looks like 1 MB/s, so the value must be below that. A link that measures slower still
 really is slow, and a large probe would block it for over 0.4 s.
 """
+QUEUED_S = 0.02
+"""A ping has met a queue if it takes this much longer than twice the shortest round trip.
+
+Jitter and a busy host seldom add so much.
+"""
 MAX_TRANSFERS = 1024
 """The most payloads whose acknowledgements are awaited, because a broken peer may send none.
 
@@ -109,6 +115,11 @@ class Connection:
         """
         self.num_others = 0
         """How many other nodes have recently sent the node a heartbeat, from the last Pong."""
+        self.contended_at_s = -math.inf
+        """When a ping last waited behind other senders, while the node served others on time.
+
+        Their requests then probably share the link.
+        """
         self._jobs = contention.RecentJobs(contention.MEMORY_PERIODS * period_s)
         """The recent requests on a shared link, for its contention."""
         self._bytes_of = bytes_of
@@ -274,7 +285,7 @@ class Connection:
     # ------------------------------------------------------------ time
 
     def tick(self, at_s: float) -> list[Send]:
-        """Ping when a ping is due. Probe the rate if the estimate is old and the link is idle."""
+        """Ping when a ping is due. Probe a rate that is in doubt, unless a payload measures it."""
         beat = self.heartbeat
         if at_s < self.next_tick_at_s:
             return []
@@ -285,9 +296,9 @@ class Connection:
 
         heartbeat.on_ping(beat, self.estimate, at_s)
         sends = [self._ping(at_s)]
-        is_link_idle = not self.list_transfers()
-        if is_link_idle and heartbeat.take_probe(beat, self.estimate, self.num_others, at_s):
-            sends.append(self.probe(at_s))
+        is_unmeasured = not link_estimate.has_large_transfer(self.list_transfers())
+        if is_unmeasured and heartbeat.take_probe(beat, self.estimate, self.num_others, at_s):
+            sends.append(self.probe(at_s, echo=link_estimate.wants_echo(self.estimate, at_s)))
         return sends
 
     @property
@@ -315,6 +326,14 @@ class Connection:
             transfer.reply_at_s = min(transfer.reply_at_s, at_s + 2 * self.estimate.delay_s)
         return self.send_control(Ping(sequence=self._sequence, sender=self._sender))
 
+    def plan_recheck(self, at_s: float) -> None:
+        """Ping early if requests avoid the link, or small payloads contradict its rate."""
+        link = self.estimate
+        if link.num_surprises or at_s < link.avoided_until_s:
+            heartbeat.plan_recheck(
+                self.heartbeat, link, self.list_transfers(), self.num_others, at_s
+            )
+
     def _forget_lost_pings(self, at_s: float) -> None:
         while self._pinged:
             oldest = next(iter(self._pinged))
@@ -323,13 +342,13 @@ class Connection:
                 return
             del self._pinged[oldest]
 
-    def probe(self, at_s: float, payload: Payload = PROBE) -> Send:
+    def probe(self, at_s: float, payload: Payload = PROBE, *, echo: bool = False) -> Send:
         """Send a ping with a payload to measure the rate.
 
         Its transfer id is minus its sequence number.
         """
         self._sequence += 1
-        ping = Ping(sequence=self._sequence)
+        ping = Ping(sequence=self._sequence, echo=echo)
         return self.send_payload(-self._sequence, ping, payload, at_s)
 
     def take_large_probe(self, wanted_bytes_per_s: float, at_s: float) -> bool:
@@ -424,6 +443,9 @@ class Connection:
         if pong.sequence in self._pinged:
             sent_at_s, was_alone = self._pinged.pop(pong.sequence)
             link_estimate.on_pong(self.estimate, at_s - sent_at_s, was_alone)
+            has_queued = at_s - sent_at_s > 4 * self.estimate.delay_s + QUEUED_S
+            if was_alone and has_queued and pong.serves_others:
+                self.contended_at_s = at_s
             self._forget_before(sent_at_s)
             return False
         # Probes are not in `_pinged`, and their Pong is their acknowledgement.

@@ -14,6 +14,7 @@ no entry here. Downstream also builds the Send instructions for replies.
 
 from __future__ import annotations
 
+import math
 from dataclasses import dataclass, field
 
 from drlctl.runtime.core.events import Send
@@ -47,6 +48,8 @@ SHORTEST_COUNT = 0.75
 Extra pings follow bursts of work, and would overstate it. The value is below 1 so that a regular
 ping that comes a little early still counts.
 """
+SERVED_S = 2.5
+"""How long a response on time counts as recent. It is the longest gap of a busy device."""
 FORGOTTEN_AFTER_S = 300.0
 """A node is removed after this time without a ping, five of the longest telemetry periods.
 
@@ -90,6 +93,8 @@ class Downstream:
         self.jobs = RecentJobs(MEMORY_PERIODS * period_s)
         """Recent jobs from all downstream nodes."""
         self._count = NodeCount(WINDOW_PERIODS * period_s)
+        self._served_at_s: dict[bytes, float] = {}
+        """For the last two nodes that have had a response on time: when that was."""
 
     def configure(self, period_s: float) -> None:
         """Expect this time between two heartbeats from now on."""
@@ -122,6 +127,19 @@ class Downstream:
         """Keep the acknowledgement of a Work for the next receipt."""
         if (node := self._nodes.get(peer)) is not None and len(node.arrivals) < MAX_ARRIVALS:
             node.arrivals.append((transfer_id, at_s))
+
+    def note_timely_response(self, peer: bytes, at_s: float) -> None:
+        """A request of this peer is answered on time."""
+        served = self._served_at_s
+        served.pop(peer, None)  # so that it moves to the end
+        served[peer] = at_s
+        if len(served) > 2:
+            del served[next(iter(served))]
+
+    def serves_others(self, peer: bytes, at_s: float) -> bool:
+        """Whether another node than this peer has had a response on time lately."""
+        others = (served_at_s for name, served_at_s in self._served_at_s.items() if name != peer)
+        return at_s - max(others, default=-math.inf) < SERVED_S
 
     def take_arrivals(self, peer: bytes, at_s: float) -> tuple[tuple[int, float], ...] | None:
         """`Receipt.arrivals` for a peer; None if it is no registered node."""

@@ -13,13 +13,17 @@ connection.py keeps a Heartbeat and calls most of these functions. The device ch
 from __future__ import annotations
 
 import math
+from collections.abc import Iterable
 from dataclasses import dataclass
 
 from drlctl.runtime.core.peers.link_estimate import (
     PROBE_AFTER_S,
     RETEST_AFTER_S,
     LinkEstimate,
+    Transfer,
     doubt,
+    find_recheck_at_s,
+    has_large_transfer,
     needs_probe,
 )
 from drlctl.runtime.messages import IDLE_PERIOD_S
@@ -50,6 +54,8 @@ PINGS_PER_PROBE = 5
 A probe takes about as many bytes as these pings. With fewer, probes would dominate the traffic of a
 resting device. With many more, its rate estimate would grow old.
 """
+RECHECK_DELAY_S = 0.001
+"""An early ping comes this long after its probe is due, so rounding cannot lose the probe."""
 
 
 @dataclass(slots=True)
@@ -72,6 +78,9 @@ class Heartbeat:
     """Whether no message has arrived since the device was idle."""
     num_since_probe: int = 0
     """Pings since the last probe."""
+    probed_at_s: float = -math.inf
+    probe_pause_s: float = 0.0
+    """The shortest time between two probes that the traffic budget allows."""
 
 
 def find_next_multiple(period_s: float, at_s: float) -> float:
@@ -140,17 +149,30 @@ def on_loss(beat: Heartbeat, link: LinkEstimate) -> None:
 
 
 def take_probe(beat: Heartbeat, link: LinkEstimate, num_others: int, at_s: float) -> bool:
-    """Whether a probe follows this ping on an empty link."""
+    """Whether a probe follows this ping, on a link that carries no large payload."""
     beat.num_since_probe += 1
     # Pings go out every IDLE_PERIOD_S even in a longer rest, so more of them must pass then. An
     # idle device never probes.
     is_early = beat.rest_s > 0 and beat.num_since_probe < PINGS_PER_PROBE * max(
         1.0, beat.rest_s / IDLE_PERIOD_S
     )
+    is_early = is_early or at_s < beat.probed_at_s + beat.probe_pause_s
     if is_early or not (beat.is_reachable and needs_probe(link, num_others, at_s)):
         return False
     beat.num_since_probe = 0
+    beat.probed_at_s = at_s
     return True
+
+
+def plan_recheck(
+    beat: Heartbeat, link: LinkEstimate, transfers: Iterable[Transfer], num_others: int, at_s: float
+) -> None:
+    """Bring the next ping forward if the link needs a probe before it."""
+    due_at_s = max(find_recheck_at_s(link, num_others, at_s), beat.probed_at_s + beat.probe_pause_s)
+    if due_at_s >= beat.next_ping_at_s or beat.rest_s or has_large_transfer(transfers):
+        return
+    if beat.is_reachable:
+        beat.next_ping_at_s = min(beat.next_ping_at_s, max(due_at_s, at_s) + RECHECK_DELAY_S)
 
 
 def extend_busy(busy_until_s: float, idle_after_s: float, at_s: float) -> float:

@@ -47,7 +47,7 @@ RETEST_FACTOR = 2.0
 A slower link is thus tested less often. Near 0, the tests alone would keep it busy.
 """
 PROBE_AFTER_S = 5.0
-"""A rate estimate older than this is measured again with a probe, if the link is idle.
+"""A rate estimate older than this is measured again with a probe, unless a large payload will.
 
 A policy that avoids a slow link sends nothing that would show its recovery. Probes at this interval
 do, for less than 1 kB/s.
@@ -57,6 +57,36 @@ CONFIRM_AFTER_S = 0.25
 
 It is short because one lost packet can look like a drop, and policies avoid a link for as long as
 it seems slow.
+"""
+RECHECK_AFTER_S = 0.35
+"""Replaces PROBE_AFTER_S while requests avoid a slow link, or small payloads contradict its rate.
+
+A recovery then shows within a second, for at most 13 kB/s.
+"""
+RECHECK_BACKOFF = 1 / 200
+"""The pause is at least this share of the time for which requests have avoided the link.
+
+It begins to grow after 70 s, and reaches PROBE_AFTER_S after 17 minutes. So a link that is always
+slow costs no more probes than any other.
+"""
+RECHECK_FACTOR, RECHECK_FACTOR_PER_DEVICE = 2.0, 4.0
+"""The pause is at least this many times a probe's time, and longer for each other device.
+
+Probes thus leave two thirds of a slow link free, and three quarters of one that may be shared.
+"""
+SLOW_SHARE = 0.1
+"""A link counts as slow if a request and its response need this share of the deadline on it."""
+AVOIDED_S = 2.5
+"""How long such a request keeps the link under watch. It is the longest gap of a busy device."""
+USUAL_WORK_BYTES = 16_000.0
+"""The size of an upload until one was sent: a small JPEG file."""
+SURPRISE_S = 0.005
+"""A small payload contradicts the rate only if its time is off by this much, beyond the jitter.
+
+A smaller error changes no decision.
+"""
+NUM_SURPRISES = 2
+"""This many small payloads in a row must contradict the rate, because one may be delayed by chance.
 """
 UNKNOWN_RATE_BYTES_PER_S = 1e6
 """Estimate before any measurement: 8 Mbit/s, about the median LTE uplink of public measurements."""
@@ -142,6 +172,15 @@ class LinkEstimate:
 
     One lost packet can cause that.
     """
+    num_surprises: int = 0
+    """The last small payloads that were all much slower than expected; negative for faster ones."""
+    surprised_at_s: float = 0.0
+    """When the first of them was acknowledged."""
+    work_bytes: float = USUAL_WORK_BYTES
+    """The size of the last request that was sent."""
+    avoided_from_s: float = 0.0
+    avoided_until_s: float = -math.inf
+    """From and until when requests count as staying off the link because it seems slow."""
     filter: RateFilter = field(default_factory=RateFilter)
 
     has_pinged: bool = False
@@ -210,6 +249,7 @@ def on_ack(link: LinkEstimate, transfer: Transfer, at_s: float) -> None:
     if at_s < link.acknowledged_at_s:
         return
     if transfer.num_in_flight:
+        link.work_bytes = transfer.num_bytes
         link_s = at_s - transfer.sent_at_s + link.down_s
         add_link_time(
             link.congestion,
@@ -239,6 +279,7 @@ def on_ack(link: LinkEstimate, transfer: Transfer, at_s: float) -> None:
             2 * PROBE_BYTES / link.rate_bytes_per_s, JITTER_S
         )
         link.last_s = max(sending_s, SHORTEST_S)
+        _count_surprise(link, transfer.num_bytes / link.rate_bytes_per_s, sending_s, at_s)
         return
 
     # Compare the payload's time at the filter's rate before and after this sample. Before the first
@@ -252,10 +293,45 @@ def on_ack(link: LinkEstimate, transfer: Transfer, at_s: float) -> None:
         0 < 2 * expected_s < (sending_s if link.filter.doubted_bytes else link.last_s)
     )
     link.last_s = min(link.last_s, expected_s or math.inf)  # it may have waited for another sender
+    if not 0.5 < link.rate_bytes_per_s * link.filter.s_per_byte < 2:
+        link.num_surprises = 0  # they were right
     link.rate_bytes_per_s = 1 / link.filter.s_per_byte
     link.measured_at_s = at_s
     # After a small payload a probe is still wanted, unless the link has never carried a large one.
     link.is_current = is_large or link.large_at_s == -math.inf
+
+
+def _count_surprise(link: LinkEstimate, expected_s: float, sending_s: float, at_s: float) -> None:
+    """Note whether a small payload has taken over twice its expected time, or under half of it.
+
+    Only a probe then changes the rate, because a token bucket lets small payloads pass at once.
+    """
+    margin_s = SURPRISE_S + 2 * estimate_noise_s(link.filter)
+    is_slow = sending_s > max(2 * expected_s, expected_s + margin_s)
+    is_fast = max(sending_s, 0.0) < min(expected_s / 2, expected_s - margin_s)
+    sign = int(is_slow) - int(is_fast)
+    if sign * link.num_surprises <= 0:
+        link.num_surprises = 0
+        link.surprised_at_s = at_s
+    link.num_surprises += sign
+
+
+def on_request_end(
+    link: LinkEstimate,
+    deadline_s: float,
+    was_sent: bool,  # noqa: FBT001  # numba compiles it
+    at_s: float,
+) -> None:
+    """Note whether the policy has kept a request on the device while the link seemed slow."""
+    if was_sent:
+        link.avoided_until_s = -math.inf
+        return
+
+    link_s = link.work_bytes / link.rate_bytes_per_s + get_recent_response_s(link, at_s)
+    if link_s > SLOW_SHARE * deadline_s:
+        if link.avoided_until_s == -math.inf:
+            link.avoided_from_s = at_s
+        link.avoided_until_s = at_s + AVOIDED_S
 
 
 def on_response(link: LinkEstimate, num_bytes: float, empty_at_s: float, at_s: float) -> None:
@@ -277,6 +353,14 @@ def on_response(link: LinkEstimate, num_bytes: float, empty_at_s: float, at_s: f
     link.response_s += weight * (max(at_s - began_at_s, SHORTEST_S) - link.response_s)
     link.response_bytes += weight * (num_bytes - link.response_bytes)
     link.answered_at_s = at_s
+
+
+def on_echo(link: LinkEstimate, num_bytes: float, empty_at_s: float, at_s: float) -> None:
+    """Shorten a response's sending time if the echo of a probe shows a much faster downlink."""
+    sending_s = max(at_s - empty_at_s, estimate_noise_s(link.filter))
+    response_s = sending_s * link.response_bytes / num_bytes
+    if 2 * response_s < link.response_s:
+        link.response_s = response_s
 
 
 def on_abandon(link: LinkEstimate, response_s: float, at_s: float) -> None:
@@ -317,6 +401,9 @@ def on_pong(link: LinkEstimate, round_trip_s: float, was_alone: bool) -> None:  
 def forget_rate(link: LinkEstimate) -> None:
     """The link has other rates from now on, so the next sample alone counts."""
     link.is_current = link.has_dropped = False
+    link.num_surprises = 0
+    link.work_bytes = USUAL_WORK_BYTES
+    link.avoided_until_s = -math.inf
     link.filter.s_per_byte = link.filter.doubted_bytes = 0.0
     link.last_s = link.response_s = link.mean_down_s = 0.0
     link.abandoned_until_s = -math.inf
@@ -332,6 +419,9 @@ def share_rate(source: LinkEstimate, target: LinkEstimate) -> None:
     target.measured_at_s = source.measured_at_s
     target.is_current = source.is_current
     target.has_dropped = source.has_dropped
+    target.num_surprises = source.num_surprises
+    target.surprised_at_s = source.surprised_at_s
+    target.work_bytes = source.work_bytes
     target.filter.s_per_byte = source.filter.s_per_byte
     target.filter.variance = source.filter.variance
     target.filter.sampled_at_s = source.filter.sampled_at_s
@@ -373,12 +463,54 @@ def needs_probe(link: LinkEstimate, num_others: int, at_s: float) -> bool:
 
     Devices that may share a congested link take turns.
     """
-    turn_s = min(num_others * RETEST_AFTER_S, PROBE_AFTER_S / 2)
-    if link.congestion.window < math.inf and compute_age_s(link, at_s) < turn_s:
+    if compute_age_s(link, at_s) < _compute_turn_s(link, num_others):
         return False
-    return not link.is_current or compute_age_s(link, at_s) > (
-        CONFIRM_AFTER_S if link.has_dropped else PROBE_AFTER_S
+    if not link.is_current or at_s >= find_recheck_at_s(link, num_others, at_s):
+        return True
+    return compute_age_s(link, at_s) > (CONFIRM_AFTER_S if link.has_dropped else PROBE_AFTER_S)
+
+
+def _compute_turn_s(link: LinkEstimate, num_others: int) -> float:
+    if link.congestion.window == math.inf:
+        return 0.0
+    return min(num_others * RETEST_AFTER_S, PROBE_AFTER_S / 2)
+
+
+def find_recheck_at_s(link: LinkEstimate, num_others: int, at_s: float) -> float:
+    """When to probe a link that requests avoid, or whose rate small payloads contradict.
+
+    It is infinite for any other link.
+    """
+    if at_s < link.avoided_until_s:
+        backoff_s = RECHECK_BACKOFF * (link.measured_at_s - link.avoided_from_s)
+    elif abs(link.num_surprises) >= NUM_SURPRISES:
+        # The pauses double for as long as probes confirm the rate against the small payloads.
+        backoff_s = link.measured_at_s - link.surprised_at_s
+    else:
+        return math.inf
+
+    probe_s = PROBE_BYTES / link.rate_bytes_per_s
+    if wants_echo(link, at_s):
+        probe_s = max(probe_s, PROBE_BYTES * link.response_s / link.response_bytes)
+    factor = RECHECK_FACTOR + RECHECK_FACTOR_PER_DEVICE * num_others
+    pause_s = max(RECHECK_AFTER_S, factor * probe_s, backoff_s, _compute_turn_s(link, num_others))
+    return link.measured_at_s + min(pause_s, PROBE_AFTER_S)
+
+
+def wants_echo(link: LinkEstimate, at_s: float) -> bool:
+    """Whether the peer should send a probe back, because requests avoid the downlink."""
+    is_avoided = at_s < link.avoided_until_s
+    return (
+        is_avoided and get_recent_response_s(link, at_s) > link.work_bytes / link.rate_bytes_per_s
     )
+
+
+def has_large_transfer(transfers: Iterable[Transfer]) -> bool:
+    """Whether one of these payloads will measure the rate, so that no probe is needed."""
+    for transfer in transfers:  # noqa: SIM110  # numba compiles no generator
+        if transfer.num_bytes >= PROBE_BYTES:
+            return True
+    return False
 
 
 # ---------------------------------------------------------------- expectations

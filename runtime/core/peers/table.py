@@ -244,6 +244,7 @@ class Peer:
         if reply.receipt is not None:
             empty_at_s = self._on_receipt(reply.receipt, num_bytes, at_s)
             link_estimate.on_response(self.connection.estimate, num_bytes, empty_at_s, at_s)
+            self.connection.plan_recheck(at_s)
 
         request_id = make_local_id(reply.client, reply.request_id)
         attempt = self.attempts.get(request_id)
@@ -290,12 +291,22 @@ class Peer:
             Cancel(request_id=extract_request_id(request_id), client=extract_client(request_id))
         )
 
-    def on_pong(self, pong: Pong, at_s: float) -> bool:
-        """Take in the peer's report. Returns whether the Pong answers a probe."""
+    def on_pong(self, pong: Pong, at_s: float, echo_bytes: int = 0) -> bool:
+        """Take in the peer's report. Returns whether the Pong answers a probe.
+
+        `echo_bytes` is the size of a Pong that has brought the probe back.
+        """
         self.breakers.note_reports(pong.nodes, at_s)
+        pong_at_s = at_s
         if pong.receipt is not None:
-            self._on_receipt(pong.receipt, 0, at_s)
-        return self.connection.on_pong(pong, at_s)
+            empty_at_s = self._on_receipt(pong.receipt, echo_bytes, at_s)
+            if echo_bytes:
+                link_estimate.on_echo(self.connection.estimate, echo_bytes, empty_at_s, at_s)
+                pong_at_s = empty_at_s
+
+        answers_probe = self.connection.on_pong(pong, pong_at_s)
+        self.connection.plan_recheck(at_s)
+        return answers_probe
 
     def _on_receipt(self, receipt: Receipt, num_bytes: int, at_s: float) -> float:
         """Mark the attempts that a receipt acknowledges.

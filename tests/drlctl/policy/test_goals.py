@@ -9,7 +9,6 @@ from collections import Counter
 from collections.abc import Callable
 from types import SimpleNamespace
 from typing import Any
-from unittest.mock import Mock
 
 import numpy as np
 import pytest
@@ -20,12 +19,13 @@ from drlctl.policy.model_policy import ModelPolicy
 from drlctl.policy.pretrained import pack_pretrained_bundle
 from drlctl.runtime.artifacts.losses import Allowance
 from drlctl.runtime.core.events import CancelRun, Instruction, Tick
+from drlctl.runtime.core.peers.connection import PROBE_WIRE_BYTES
 from drlctl.runtime.core.policy import RequestLimits
 from drlctl.runtime.energy.radio_presets import RADIOS
 from drlctl.runtime.inference.audit_log import WITHDRAWN_S, AuditLog
 from drlctl.runtime.messages import DeviceReport, Outcome, Ping, Work
 from drlctl.runtime.messages.goals import AuditView, GoalView
-from drlctl.runtime.node.features.audits import MAX_DELAY, URGENT_AFTER, Auditor, _summarise
+from drlctl.runtime.node.features.audits import PATIENCE_S, URGENT_AFTER, Auditor, _summarise
 from drlctl.runtime.profiling.reference import build_manifest_profile
 from drlctl.runtime.transport.codecs.payload import pack
 from tests.support.core.idle import run_idle
@@ -142,14 +142,31 @@ def test_a_withdrawn_choice_takes_its_combinations_with_it() -> None:
     ] == [False, True]
 
 
-def test_an_urgent_audit_on_a_busy_device_waits_for_a_gap_but_not_for_ever() -> None:
+def test_a_request_preempts_an_urgent_audit_which_is_then_not_repeated_at_once() -> None:
     camera = Camera(*AUDITED)
-    camera.auditor._device = Mock(
-        requests={0: "unfinished"}, own_requests=camera.device.own_requests
-    )
-    for number, num_audits in ((URGENT_AFTER + MAX_DELAY - 1, 0), (1, 1)):
-        camera.ask(number, deadline_s=TIGHT_S)
-        assert camera.device.node.counters["audits"] == num_audits
+    camera.auditor.random.random = lambda: 1.0
+    camera.ask(URGENT_AFTER - 1, deadline_s=TIGHT_S)
+    out = camera.device.handle(submit(next(camera.ids), camera.now_s, deadline_s=TIGHT_S))
+    (audit,) = runs(camera.compute(out))
+    out = camera.device.handle(submit(999, camera.now_s, deadline_s=TIGHT_S))
+    assert CancelRun in map(type, out)
+
+    stopped = replace(computed(audit.request_id, camera.now_s, camera.now_s, []), error="cancelled")
+    (again,) = runs(camera.compute(camera.device.handle(stopped)))
+    camera.now_s += PATIENCE_S + 0.5
+    assert CancelRun in map(type, camera.device.handle(Tick(at_s=camera.now_s)))
+    camera.device.handle(replace(stopped, request_id=again.request_id, at_s=camera.now_s))
+    for num_requests, num_audits in ((200, 0), (120, 1)):
+        camera.ask(num_requests, deadline_s=TIGHT_S)
+        assert min(camera.device.node.counters["audits"], 1) == num_audits
+
+
+def test_an_episode_has_audits_but_they_withdraw_nothing() -> None:
+    camera = Camera(*AUDITED)
+    camera.auditor.random.random = lambda: 0.0
+    camera.device.node.clients.find(b"client", 0).has_episode = True
+    assert variants(camera.ask(20, mistake, deadline_s=TIGHT_S)) == {"int8"}
+    assert (camera.device.node.counters["audits"], camera.goal.audits) == (20, ())
 
 
 def test_an_audit_gives_way_to_a_request() -> None:
@@ -215,6 +232,14 @@ def test_heartbeats_and_reports_follow_the_requests_and_the_budget(
     camera.ask(round(600 / gap_s), gap_s=gap_s)
     assert 10 <= camera.messages[Ping] <= most
     assert 10 <= camera.messages[DeviceReport] <= most
+
+
+def test_a_traffic_budget_spaces_out_the_probes() -> None:
+    """They get 2.5 % of 100 kB/s."""
+    camera = Camera("goals.traffic_bytes=1e7", "goals.period_s=100")
+    camera.ask(1)
+    pause_s = camera.device.node.peers.up.heartbeat.probe_pause_s
+    assert pause_s == pytest.approx(PROBE_WIRE_BYTES / 2500)
 
 
 def test_the_goal_reports_the_counted_share_and_the_measured_agreement() -> None:

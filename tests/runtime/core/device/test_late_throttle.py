@@ -51,3 +51,12 @@ def test_a_long_transfer_goes_at_a_low_rate_or_waits_for_a_quiet_time() -> None:
     assert throttle.find_open_at_s(0.21) == 22.0
     offload(throttle, 21.0)
     assert throttle.find_open_at_s(0.21) == 22.5
+
+
+def test_a_device_that_offloads_nothing_else_yields_to_other_devices_on_its_link() -> None:
+    throttle = LateThrottle()
+    offload(throttle, 20.0, num_others=1, is_late=True)
+    throttle.note_miss(21.0)
+    assert throttle.find_open_at_s(0.01) < 21
+    throttle.note_contention(20.5)
+    assert throttle.find_open_at_s(0.01) == pytest.approx(22.0)

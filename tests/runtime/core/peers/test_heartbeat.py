@@ -6,7 +6,7 @@ import math
 
 import pytest
 
-from drlctl.runtime.core.peers import heartbeat
+from drlctl.runtime.core.peers import heartbeat, link_estimate
 from drlctl.runtime.core.peers.heartbeat import Heartbeat
 from drlctl.runtime.core.peers.link_estimate import LinkEstimate
 
@@ -84,3 +84,38 @@ def test_a_miss_tests_an_old_rate_or_backlog_again(
     link.acknowledged_at_s = acknowledged_at_s
     heartbeat.retest(beat, link, backlog_s, 10.5)
     assert beat.next_ping_at_s == (10.5 if pings else 50.0)
+
+
+def list_probes_s(
+    duration_s: float, probe_pause_s: float = 0.0, num_others: int = 0
+) -> list[float]:
+    """The probes of a device whose requests stay off a link of 1 Mbit/s, ten a second."""
+    beat = Heartbeat(period_s=1.0, timeout_s=math.inf, probe_pause_s=probe_pause_s)
+    link = LinkEstimate(rate_bytes_per_s=125_000, measured_at_s=0.0, is_current=True)
+    heartbeat.on_progress(beat, link, 0.0)
+    probes_s = []
+    for step in range(round(10 * duration_s)):
+        link_estimate.on_request_end(link, deadline_s=0.3, was_sent=False, at_s=step / 10)
+        heartbeat.plan_recheck(beat, link, (), num_others, step / 10)
+        if (at_s := beat.next_ping_at_s) < (step + 1) / 10:
+            heartbeat.on_ping(beat, link, at_s)
+            if heartbeat.take_probe(beat, link, num_others, at_s):
+                probes_s.append(at_s)
+                link.measured_at_s = at_s
+    return probes_s
+
+
+@pytest.mark.parametrize(
+    ("duration_s", "arguments", "pause_s"),
+    [
+        pytest.param(60, {}, 0.35, id="at first"),
+        pytest.param(1200, {}, 5.0, id="a link that stays slow"),
+        pytest.param(60, {"probe_pause_s": 3.0}, 3.0, id="a traffic budget"),
+        pytest.param(60, {"num_others": 7}, 30 * 4096 / 125_000, id="a fleet"),
+    ],
+)
+def test_the_pause_between_the_probes_of_an_avoided_link(
+    duration_s: float, arguments: dict[str, float], pause_s: float
+) -> None:
+    *_, before_s, last_s = list_probes_s(duration_s, **arguments)
+    assert last_s - before_s == pytest.approx(pause_s, abs=0.01)

@@ -298,3 +298,18 @@ def test_a_new_link_forgets_the_congestion_and_the_downlink() -> None:
     link.congestion = Congestion(window=1, base_s=1, excess=1, error_s=1, miss_share=1)
     link_estimate.forget_rate(link)
     assert link == LinkEstimate()
+
+
+def test_probes_grow_rare_if_a_token_bucket_lets_small_payloads_pass_at_once() -> None:
+    link = LinkEstimate()
+    probes_s = []
+    for step in range(300):
+        at_s = step / 10
+        if link_estimate.needs_probe(link, 0, at_s):
+            probes_s.append(at_s)
+            on_ack(link, Transfer(5000, at_s), at_s + 0.04)
+        else:
+            on_ack(link, Transfer(1400, at_s), at_s + 0.0001)
+    assert probes_s[1] < 0.5
+    assert probes_s[-1] - probes_s[-2] > 5
+    assert link.rate_bytes_per_s == pytest.approx(125_000)
