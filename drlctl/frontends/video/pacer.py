@@ -39,6 +39,11 @@ GAIN, MAX_EXCESS = 0.1, 3.0
 
 A distance counts up to MAX_EXCESS, so that one slow response does not stop a camera.
 """
+SQUEEZED_WAIT = 2.5
+"""A response that load has degraded counts as this multiple of the tolerated wait.
+
+The policy keeps queues short by degrading, so waits alone would let cameras send ever worse frames.
+"""
 IDLE_SHARE, IDLE_GAIN, MAX_IDLE = 0.2, 0.03, 10
 """Each further response in a row that has hardly waited adds to the gain, to fill new room soon."""
 STEP_PER_S = 0.3
@@ -116,8 +121,11 @@ class FramePacer:
             turn_s = max(turn_s, sent_s) + self._compute_s
         return turn_s
 
-    def follow(self, number: int, outcome: Outcome | None) -> None:
-        """Take in the end of a frame's request. It has no outcome if the device is unreachable."""
+    def follow(self, number: int, outcome: Outcome | None, *, is_squeezed: bool = False) -> None:
+        """Take in the end of a frame's request. It has no outcome if the device is unreachable.
+
+        `is_squeezed`: a server that can run the full model had time only for a smaller one.
+        """
         sent_at_s = self._sent_at_s.pop(number)
         if outcome is None or outcome.status not in (*ANSWERED, "deadline", "overload"):
             return  # it tells nothing about queues
@@ -134,7 +142,8 @@ class FramePacer:
             self._compute_s = max(outcome.breakdown.compute_s)
             self._computed_at_s = sent_at_s + sum(outcome.breakdown.queue_s) + self._compute_s
             self._slack_s = min(SLACK_SHARE * (outcome.deadline_s - self.service_s), MAX_WAIT_S)
-            self._adjust_rate(self._ignore_spike(sent_at_s, waited_s) / self._find_tolerance_s())
+            wait = self._ignore_spike(sent_at_s, waited_s) / self._find_tolerance_s()
+            self._adjust_rate(max(wait, SQUEEZED_WAIT) if is_squeezed else wait)
 
         usual_s = self.service_s + self._find_tolerance_s()
         self._limit = math.ceil(self.rate_per_s * usual_s) + 1

@@ -85,6 +85,8 @@ class FrameScheduler:
         """The frames that are in flight, or whose detections may still be needed."""
         self._last_detected = -1
         """The number of the latest frame with a detection."""
+        self._full_at_s = -math.inf
+        """The time of the last frame for which a server has run the full model."""
         self._scene = 0
         self._reference: tuple[_Frame, np.ndarray | None] | None = None
         """The last frame that was sent, and its thumbnail."""
@@ -155,8 +157,13 @@ class FrameScheduler:
             outcome: None if the device is unreachable. Its `carry_credits` allows carrying.
             is_reduced: Whether the response is of a smaller variant than the full model.
         """
-        self.pacer.follow(number, outcome)
         frame = self._sent[number]
+        is_remote = outcome is not None and any(outcome.breakdown.transfer_s)
+        had_full = frame.at_s - self._full_at_s < MAX_AGE_S
+        self.pacer.follow(number, outcome, is_squeezed=is_reduced and is_remote and had_full)
+        if is_remote and not is_reduced:
+            self._full_at_s = frame.at_s
+
         frame.state = "refused" if frame.is_given_up else "failed"
         if outcome is not None and outcome.carry_credits is not None:
             self.may_carry = True

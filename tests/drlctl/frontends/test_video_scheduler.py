@@ -227,6 +227,20 @@ def test_the_full_model_is_preferred_to_a_smaller_one_for_a_while(
     assert scheduler.take_verdicts(at_s + 0.05) == [(1, action, source)]
 
 
+@pytest.mark.parametrize(("transfer_s", "slows_down"), [(0.01, True), (0.0, False)])
+def test_a_smaller_variant_means_congestion_on_a_server_but_not_in_an_outage(
+    transfer_s: float, *, slows_down: bool
+) -> None:
+    scheduler = FrameScheduler()
+    rates_per_s = []
+    for number, each_s in enumerate((0.01, transfer_s)):
+        assert scheduler.add_frame(number, number / 10)
+        outcome = replace(ON_TIME, breakdown=Breakdown(transfer_s=(each_s, 0.0)))
+        scheduler.add_outcome(number, outcome, is_reduced=number == 1)
+        rates_per_s.append(scheduler.pacer.rate_per_s)
+    assert (rates_per_s[1] < rates_per_s[0]) == slows_down
+
+
 def test_nothing_is_carried_across_a_cut() -> None:
     scheduler = begin()
     assert scheduler.add_frame(1, 0.1, STILL, is_cut=True)
