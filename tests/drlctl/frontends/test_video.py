@@ -133,7 +133,9 @@ def test_a_colour_space_that_cannot_be_converted_is_an_error_of_the_source(tmp_p
 def test_a_model_without_classes_or_boxes_has_its_outputs_in_the_line() -> None:
     manifest = replace(tiny_manifest(), classes=(), prediction_type="tensors")
     about = {"prediction": None, "confidence": None, "classes": (), "objects": (), "notes": ()}
-    response = SimpleNamespace(**about, placement=None, tensors={"depth": np.float32([[1, 2]])})
+    response = SimpleNamespace(
+        **about, placement=None, items=(), tensors={"depth": np.float32([[1, 2]])}
+    )
     assert report_findings(response, manifest)["outputs"] == [
         {"name": "depth", "datatype": "FP32", "shape": (1, 2), "data": [1, 2]}
     ]
