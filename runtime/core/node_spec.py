@@ -24,7 +24,7 @@ from drlctl.runtime.inference.tenancy import ONE_TENANT, TenancyConfig
 from drlctl.runtime.messages import MAX_NAME_CHARS, TIERS, Decision, Tier
 from drlctl.runtime.messages.common import LossLevel
 from drlctl.runtime.transport.codecs import is_for_video
-from drlctl.runtime.transport.codecs.payload import Payload, pack
+from drlctl.runtime.transport.codecs.payload import IDENTITY, Payload, pack
 
 
 class NodeSpec(msgspec.Struct, frozen=True, kw_only=True):
@@ -157,7 +157,8 @@ class HostedModel:
     def estimate_rest_on_device_s(self, plan: Plan) -> float:
         """The reference time of a device for the stages that a plan offloads."""
         end = self.manifest.end(plan.decision)
-        whole = self.plan(replace(plan.decision, cuts=(end, end)))
+        codec = IDENTITY if is_for_video(plan.decision.codec) else plan.decision.codec
+        whole = self.plan(replace(plan.decision, cuts=(end, end), codec=codec))
         return whole.reference_s[DEVICE] - plan.reference_s[DEVICE]
 
     @cached_property

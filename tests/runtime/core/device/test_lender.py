@@ -11,6 +11,7 @@ from drlctl.runtime.core import accounts
 from drlctl.runtime.core.device.lender import CLOSED_S
 from drlctl.runtime.core.device.machine import DeviceMachine
 from drlctl.runtime.core.events import CancelRun, Instruction, NeighboursNamed, Received, Run, Tick
+from drlctl.runtime.core.node_spec import HostedModels
 from drlctl.runtime.core.policy import RequestLimits
 from drlctl.runtime.messages import Failure, Outcome, Ping, Pong, Result, Work
 from drlctl.runtime.messages.goals import DeviceGoals
@@ -23,6 +24,7 @@ from tests.support.core.machines import (
     received,
     sent,
     submit,
+    tiny_manifest,
     work,
 )
 
@@ -168,6 +170,14 @@ def test_a_neighbour_is_offered_no_video_decoder() -> None:
     pong, *_ = sent(device.handle(from_neighbour(received(Ping(sequence=1), at_s=1.0))), "down")
     assert isinstance(pong, Pong)
     assert not pong.nodes[0].has_video
+
+
+def test_an_offload_with_a_video_codec_has_a_time_on_a_neighbour() -> None:
+    (hosted,) = HostedModels([tiny_manifest()])
+    plain = decision((0, 3))
+    plans = hosted.plan(plain), hosted.plan(replace(plain, codec="camera"))
+    plain_s, camera_s = map(hosted.estimate_rest_on_device_s, plans)
+    assert camera_s == plain_s > 0
 
 
 def test_only_present_neighbours_are_served() -> None:
