@@ -11,7 +11,8 @@ from drlctl.runtime.config.parsing import Config
 from drlctl.runtime.core.topology import require
 from drlctl.runtime.errors import InvalidTensor
 from drlctl.runtime.messages import MAX_NAME_CHARS
-from drlctl.runtime.messages.common import LARGEST, Fraction
+from drlctl.runtime.messages.common import LARGEST, AtLeastOne, Fraction
+from drlctl.runtime.messages.video import MAX_PACKET_BYTES, MAX_PACKETS
 
 # ----------------------------------------------------------------
 # Perturbations: small synthetic changes that make near-duplicates of images.
@@ -56,6 +57,34 @@ def _round_to_uint8(values: np.ndarray) -> np.ndarray:
     return np.clip(np.rint(values), 0, 255).astype(np.uint8)
 
 
+class VideoConfig(Config, kw_only=True):
+    """The sizes of a simulated camera's packets, one for each request.
+
+    The defaults are typical of 768 x 576 pixels at 10 frames a second, and of a model's input of
+    640 x 384.
+    """
+
+    key_every: Annotated[int, msgspec.Meta(ge=1, le=MAX_PACKETS)] = 20
+    """Number of requests from one of the camera's key frames to the next."""
+    key_bytes: AtLeastOne = 60_000
+    """Size of the camera's key frames."""
+    frame_bytes: AtLeastOne = 6_500
+    """Size of its other packets."""
+    encoded_key_bytes: AtLeastOne = 12_800
+    """Size of a key frame of `h264-30`. The other quantisers are scaled from it."""
+    encoded_frame_bytes: AtLeastOne = 1_800
+    """Size of another packet of `h264-30`. It grows with the root of the gap between two frames."""
+
+    def __post_init__(self) -> None:
+        super().__post_init__()
+        num_bytes = self.key_bytes + (self.key_every - 1) * self.frame_bytes
+        require(
+            num_bytes <= MAX_PACKET_BYTES,
+            f"the packets from one key frame to the next must have at most {MAX_PACKET_BYTES}"
+            f" bytes, got {num_bytes}; lower key_every",
+        )
+
+
 class InputsConfig(Config, kw_only=True):
     """Repetition of inputs. By default every image is drawn independently and uniformly."""
 
@@ -82,6 +111,8 @@ class InputsConfig(Config, kw_only=True):
 
     The frame filter ignores requests without one.
     """
+    video: VideoConfig | None = None
+    """If present, simulated requests are the frames of a camera, and have the video codecs."""
 
     def __post_init__(self) -> None:
         super().__post_init__()

@@ -38,7 +38,8 @@ from drlctl.runtime.messages import TIERS, FitJob
 from drlctl.runtime.messages.common import AtLeastOne, Count, Fraction, NotNegative
 from drlctl.runtime.messages.goals import NO_GOALS, DeviceGoals, Goals
 from drlctl.runtime.training.access import check_files, list_allowed_names
-from drlctl.runtime.transport.codecs import find_codec, is_for_images
+from drlctl.runtime.transport.codecs import find_codec, is_for_images, is_for_video
+from drlctl.runtime.transport.codecs.video import CAMERA
 
 _Table = TypeVar("_Table", bound=Config)
 
@@ -218,6 +219,7 @@ class Scenario(Config, kw_only=True):
     Images can be avif, jpeg or webp with a quality of 1 to 100, and `webp30/2` also halves both
     sides. The default gives way to webp75 and webp30 if `models add` chose them for the model.
     Otherwise, a site replaces it by jpeg75 and webp30.
+    The frames of a video also have `camera`, unless you give a list without it.
     """
     topology: Topology = Topology()
     """Machines, links and energy model."""
@@ -313,15 +315,19 @@ class Scenario(Config, kw_only=True):
         return self.lossy.allowance
 
     @property
+    def forbids_camera(self) -> bool:
+        """Whether a camera's own packets must stay on the device."""
+        return self.codecs != DEFAULT_CODECS and CAMERA not in self.codecs
+
+    @property
     def techniques(self) -> Techniques:
         """The options of its decisions.
 
         They include confidence-based exits only if [lossy] names them.
         """
-        for_tensors = (
-            name for name in self.codecs if name != "identity" and not is_for_images(name)
-        )
-        for_images = tuple(filter(is_for_images, self.codecs))
+        named = [name for name in self.codecs if name not in ("identity", CAMERA)]
+        for_images = tuple(name for name in named if is_for_images(name) or is_for_video(name))
+        for_tensors = (name for name in named if name not in for_images)
         return Techniques(
             ("identity", *for_tensors), for_images, early_exit=CONFIDENT_EXITS in self.lossy.named
         )
@@ -356,6 +362,7 @@ class Scenario(Config, kw_only=True):
             max_similarity=self.workload.max_similarity,
             allowance=self.allowance,
             goals=self.episode_goals,
+            forbids_camera=self.forbids_camera,
         )
 
     @property

@@ -32,6 +32,7 @@ from msgspec.structs import replace
 from drlctl.envs.cost.exit_paths import FACTS, find_decoding_tier, list_exit_paths, split_cascade
 from drlctl.envs.cost.ranges import LinkRange, compute_link_range, compute_shortest_gap_s
 from drlctl.envs.cost.training_job import JobTraits, build_training_job
+from drlctl.envs.cost.video_profile import fit_to_video
 from drlctl.envs.objective import Objective
 from drlctl.envs.scenario import (
     NO_TECHNIQUES,
@@ -51,6 +52,7 @@ from drlctl.runtime.messages import TIERS, Decision, Speed, Tier
 from drlctl.runtime.messages.common import LossLevel
 from drlctl.runtime.profiling.profile import Cores, LinkProfile, Overheads, Profile
 from drlctl.runtime.transport.codecs import is_for_video, is_lossless
+from drlctl.runtime.transport.codecs.video import CAMERA, VIDEO_CODECS
 
 PER_EXIT_PATH = ("exit_path_decision", "exit_path_exit", "exit_path_share", *FACTS)
 """The fields of CostModel that have one entry for each exit path."""
@@ -646,7 +648,14 @@ def apply_escalation_rates(cost_model: CostModel, rates: EscalationRates) -> Cos
 def list_allowed_decisions(profile: Profile, scenario: Scenario) -> tuple[Decision, ...]:
     """The valid decisions whose losses the scenario allows, and that keep its privacy limit."""
     allowance = scenario.allowance
+    profile = fit_to_video(profile, scenario)
     candidates = list_valid_decisions(profile, scenario.techniques)
+    if scenario.workload.inputs.video is not None:
+        known = profile.variants[profile.full_variant].codecs
+        codecs = [codec for codec in VIDEO_CODECS if codec in known]
+        if scenario.forbids_camera:
+            codecs.remove(CAMERA)
+        candidates += tuple(list_video_decisions(candidates, profile, codecs))
     if allowance.agreement:
         candidates += list_cascades(profile)
     valid = tuple(each for each in candidates if allowance.allows(profile, each))
@@ -770,7 +779,11 @@ def _list_codecs(
     codecs = techniques.codecs if sends_tensors else ("identity",)
     if p == 0:
         measured = profile.variants[variant].codecs
-        codecs += tuple(codec for codec in techniques.image_codecs if codec in measured)
+        codecs += tuple(
+            codec
+            for codec in techniques.image_codecs
+            if codec in measured and not is_for_video(codec)
+        )
     return codecs
 
 
@@ -801,6 +814,7 @@ def build_cost_model(
         )
 
     _check_profile(profile, split)
+    profile = fit_to_video(profile, scenario)
     if scenario.goals.energy_joules and any(info.has_energy for info in profile.variants.values()):
         raise InvalidConfig(
             "goals.energy_joules limits modelled energy, but the profile has measured joules;"

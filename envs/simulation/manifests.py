@@ -118,6 +118,12 @@ def _build_variant(
     )
 
 
+def make_frame_spec(profile: Profile) -> TensorSpec:
+    """An image with about the bytes of the model's input."""
+    work_bytes = next(iter(profile.variants.values())).cut_bytes[0]
+    return TensorSpec(shape=(1, 3, 1, max(1, (work_bytes - HEADER_BYTES) // 3)), dtype="uint8")
+
+
 def _make_bytes_spec(work_bytes: int) -> TensorSpec:
     """A tensor with which a Work message has `work_bytes`."""
     return TensorSpec(shape=(1, max(0, work_bytes - HEADER_BYTES)), dtype="uint8")

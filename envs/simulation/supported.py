@@ -70,6 +70,8 @@ def list_unmodelled(scenario: Scenario) -> tuple[str, ...]:
     inputs = scenario.workload.inputs
     if inputs.perturbation != "none" and inputs.perturbed_fraction > 0:
         features.append("workload.inputs.perturbation (its effect on predictions)")
+    if inputs.video is not None:
+        features.append("workload.inputs.video (the time of its codecs, and changes of the scene)")
     if not all(is_lossless(codec) for codec in scenario.techniques.codecs):
         features.append(
             "codecs (the combined error of a lossy codec on two links, and its effect on early"

@@ -31,7 +31,7 @@ from drlctl.runtime.core.request import Attempt
 from drlctl.runtime.core.video.sender import forecast
 from drlctl.runtime.messages import TIERS, LinkView
 from drlctl.runtime.transport.codecs import is_for_video
-from drlctl.runtime.transport.frames import BytesOf
+from drlctl.runtime.transport.frames import HEADER_BYTES, BytesOf
 from drlctl.runtime.transport.link_rates import FLOOR_BYTES_PER_S
 
 
@@ -97,6 +97,7 @@ def _estimate_video_s(attempt: Attempt, peer: Peer, at_s: float) -> float:
     plan = attempt.plan
     found = forecast(attempt.request, plan.decision.codec, peer, plan.top, at_s)
     if found is None:  # its plain input will be sent
+        attempt.estimate.uplink_bytes = attempt.request.input_bytes + HEADER_BYTES
         return 0.0
     attempt.estimate.uplink_bytes = round(found.next_bytes)
     return found.coding_s

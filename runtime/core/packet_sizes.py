@@ -37,6 +37,15 @@ def scale_to_gap(num_frames: int) -> float:
     return math.sqrt(max(1, num_frames))
 
 
+def estimate_encoded_bytes(key_bytes: float, frame_bytes: float, qp: int, gap: int) -> float:
+    """The size of a packet of H.264, from the usual ones at QP 30.
+
+    `gap` counts the requests since the chain's previous packet, and is 0 for a key frame.
+    """
+    usual_bytes = min(key_bytes, frame_bytes * scale_to_gap(gap)) if gap else key_bytes
+    return usual_bytes * scale_to_quantiser(qp)
+
+
 def smooth(usual: float, latest: float) -> float:
     """The moving average after one more value."""
     return usual + SMOOTHING * (latest - usual)

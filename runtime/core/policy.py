@@ -71,6 +71,8 @@ class RequestLimits(msgspec.Struct, frozen=True, omit_defaults=True):
     """
     neighbours: tuple[str, ...] = ()
     """The patterns of the devices that may share. The controller applies them to memberships."""
+    forbids_camera: bool = False
+    """Whether the codec `camera` is forbidden, which shows more than the model's input."""
 
     def find_max_similarity(self, tenant: str) -> float:
         """The privacy limit for a tenant's requests."""

@@ -17,7 +17,7 @@ from drlctl.runtime.inference.engine import Engine
 from drlctl.runtime.inference.quality import make_prediction_kind
 from drlctl.runtime.messages import TIERS, Decision, TensorSpec, Work
 from drlctl.runtime.profiling.profile import CodecProfile, VariantProfile, read_bits, write_bits
-from drlctl.runtime.transport.codecs import is_for_images, is_lossless
+from drlctl.runtime.transport.codecs import is_for_images, is_for_video, is_lossless
 from drlctl.runtime.transport.codecs.payload import IDENTITY, pack, unpack
 from drlctl.runtime.transport.frames import count_frame_bytes, seal
 
@@ -126,7 +126,7 @@ def _applies(codec: str, cut: int, *, files: bool) -> bool:
 
     `files`: inputs are image files, which only codecs for images encode anew.
     """
-    if is_for_images(codec):
+    if is_for_images(codec) or is_for_video(codec):
         return cut == 0
     return cut > 0 or not files
 
@@ -184,7 +184,7 @@ def _grade_predictions(
     correct = {codec: np.array([without_codec] * (ends[-1] + 1)) for codec in lossy}
     for codec, loss in losses.items():
         for cut in cuts[codec]:
-            _mark_wrong(correct[codec][cut], loss)
+            mark_wrong(correct[codec][cut], loss)
 
     tested = [codec for codec in lossy if codec not in losses]
     trials = [(codec, cut) for codec in tested for cut in cuts[codec]]
@@ -201,7 +201,7 @@ def _grade_predictions(
     return {codec: tuple(map(write_bits, found)) for codec, found in correct.items()}
 
 
-def _mark_wrong(correct: np.ndarray, share: float) -> None:
+def mark_wrong(correct: np.ndarray, share: float) -> None:
     """Clear an evenly spread share of the true values in each row of bool [exit, example]."""
     for row in correct:
         indices = np.flatnonzero(row)

@@ -41,7 +41,7 @@ def allocate(
     attempt.more_bytes = request.more_bytes
     attempt.due_at_s = request.due_at_s
     attempt.state = NEW
-    attempt.sibling = attempt.upstream = attempt.end = NONE
+    attempt.sibling = attempt.upstream = attempt.end = attempt.chain = NONE
     attempt.has_started = attempt.has_reply = False
     attempt.busy_s = 0.0
     attempt.acknowledged_at_s = math.inf
@@ -107,6 +107,8 @@ def get_top(sim: SimState, attempt: SimulatedAttempt) -> int:
 def count_bytes(sim: SimState, attempt: SimulatedAttempt, link: int) -> int:
     """The true size of an attempt's Work on the UPLINK or the WAN."""
     demand = sim.demands[attempt.path]
+    if demand.video_codec != NONE:
+        return attempt.video_bytes
     return int(
         demand.sent_bytes[link] + demand.sent_bytes_per_byte[link] * attempt.more_bytes + 0.5
     )

@@ -31,9 +31,10 @@ from drlctl.envs.simulation.compiled import (
     safety_net,
     servers,
     state,
+    video,
     workers,
 )
-from drlctl.runtime.core import accounts, admission, latency, reserve, routes
+from drlctl.runtime.core import accounts, admission, latency, packet_sizes, reserve, routes
 from drlctl.runtime.core.peers import congestion, contention, heartbeat, link_estimate
 from drlctl.runtime.core.reports import trends
 from drlctl.runtime.energy import radio
@@ -44,7 +45,7 @@ log = logging.getLogger(__name__)
 MODULES = (
     *(loop, device, servers, observation, routing, dispatcher, failover, pipeline, estimator),
     safety_net,
-    *(local_steps, hops, workers, events, attempts, state),
+    *(local_steps, hops, workers, events, attempts, state, video),
     *(
         accounts,
         admission,
@@ -53,6 +54,7 @@ MODULES = (
         heartbeat,
         latency,
         link_estimate,
+        packet_sizes,
         radio,
         rate_filter,
         reserve,

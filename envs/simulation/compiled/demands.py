@@ -16,8 +16,9 @@ from drlctl.runtime.artifacts.manifest import Manifest
 from drlctl.runtime.core.device.backups import rate_decision
 from drlctl.runtime.messages import TIERS, Decision
 from drlctl.runtime.profiling.profile import Profile
-from drlctl.runtime.transport.codecs import find_codec, is_for_images
+from drlctl.runtime.transport.codecs import find_codec, is_for_images, is_for_video
 from drlctl.runtime.transport.codecs.payload import IDENTITY
+from drlctl.runtime.transport.codecs.video import VIDEO_CODECS
 from drlctl.runtime.transport.frames import HEADER_BYTES
 
 _TIMES = ("device_s", "edge_s", "cloud_s")
@@ -71,8 +72,10 @@ def _describe_decisions(cost_model: CostModel, profile: Profile, manifest: Manif
         demand["reference_s"] = [manifest.expected_s(decision, tier) for tier in TIERS]
         demand["is_lossy"] = bool(find_techniques(manifest, decision))
         demand["agreement"] = rate_decision(manifest, decision)
+        is_video = is_for_video(decision.codec)
+        demand["video_codec"] = VIDEO_CODECS.index(decision.codec) if is_video else NONE
         demand["gets_file"][0] = file_bytes > 0
-        for link, cut in enumerate(decision.cuts[: demand["top"]]):
+        for link, cut in enumerate(() if is_video else decision.cuts[: demand["top"]]):
             if file_bytes and cut == 0 and not is_for_images(decision.codec):
                 demand["gets_file"][link + 1] = True
                 demand["expected_bytes"][link] = file_bytes + HEADER_BYTES

@@ -22,6 +22,7 @@ from drlctl.envs.simulation.compiled import (
     pipeline,
     routing,
     safety_net,
+    video,
 )
 from drlctl.envs.simulation.compiled.state import (
     DEVICE,
@@ -59,6 +60,8 @@ def on_arrival(sim: SimState, node: int) -> None:
     request.arrival = env.next_arrival
     env.next_arrival += 1
     request.more_bytes = sim.arrivals[request.arrival].more_bytes
+    if constants.key_every:
+        video.note_frame(sim, request)
     request.arrival_s = env.now_s
     request.due_at_s = env.now_s + constants.deadline_s
     request.duration_s = constants.base_s

@@ -33,6 +33,7 @@ from drlctl.envs.simulation.compiled.observation import (
     PRICES,
     RESERVE,
     SIZE,
+    VIDEO,
 )
 from drlctl.envs.simulation.compiled.quantities import EndedBatch, EndedQuantities
 from drlctl.envs.simulation.compiled.setup import Setup
@@ -200,7 +201,11 @@ class EpisodeBatch:
             # A device without traffic left is kept from sending, as by a privacy limit.
             raw.max_similarity = rows[MAY_SEND]
         if rows[RESERVE].any():
-            raw.reserve = rows[RESERVE:OF_JOB]
+            raw.reserve = rows[RESERVE:VIDEO]
+        if setup.constants.key_every:
+            offered_bytes = rows[VIDEO:OF_JOB]
+            raw.video = np.stack([offered_bytes, np.zeros_like(offered_bytes)])
+            raw.frame_gap_s = raw.mean_gap_s * offered_bytes.any(axis=0)
         if not setup.profile.has_cloud:
             _hide_cloud(raw)
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import NamedTuple
 
-from drlctl.envs.simulation.compiled import attempts, hops, workers
+from drlctl.envs.simulation.compiled import attempts, hops, video, workers
 from drlctl.envs.simulation.compiled.state import (
     CLOUD,
     DEVICE,
@@ -65,6 +65,9 @@ def update(sim: SimState, attempt: SimulatedAttempt, ahead: Ahead) -> None:
     has_wan = demand.top == CLOUD and not hop.leads_to_cloud
     estimate.uplink_bytes = estimate_bytes(sim, attempt, attempt.tier)
     estimate.wan_bytes = estimate_bytes(sim, attempt, WAN) if has_wan else 0
+    if demand.video_codec != NONE and attempt.tier == DEVICE:
+        estimate.uplink_bytes = video.estimate_bytes(sim, attempt)
+        estimate.wan_bytes = estimate.uplink_bytes * has_wan
     wan_delays_s = 2 * hop.upstream_report.wan_delay_s * has_wan
     edge_s, estimate.edge_load_s = _estimate_server(sim, attempt, EDGE)
     cloud_s, estimate.cloud_load_s = _estimate_server(sim, attempt, CLOUD)
@@ -179,6 +182,8 @@ def expect_load(sim: SimState, hop: Hop) -> HopLoad:
 def estimate_bytes(sim: SimState, attempt: SimulatedAttempt, link: int) -> int:
     """The expected size of an attempt's Work on the UPLINK or the WAN."""
     demand = sim.demands[attempt.path]
+    if demand.video_codec != NONE:
+        return video.estimate_usual_bytes(sim, attempt) if link < demand.top else 0
     num_bytes = demand.expected_bytes[link] + demand.gets_file[link + 1] * attempt.more_bytes
     if demand.size_key[link] != NONE and attempt.tier == DEVICE:
         num_bytes += sim.size_errors[attempt.node][demand.size_key[link]]

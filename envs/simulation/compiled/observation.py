@@ -9,11 +9,12 @@ link, `queue` of the upper node, and `upstream_report`, the rest of its last rep
 
 from __future__ import annotations
 
+import itertools
 import math
 from collections.abc import MutableSequence
 
-from drlctl.envs.observation_batch import RAW_FIELDS
-from drlctl.envs.simulation.compiled import dispatcher, hops, routing, safety_net, workers
+from drlctl.envs.observation_batch import RAW_FIELDS, VIDEO_ROW
+from drlctl.envs.simulation.compiled import dispatcher, hops, routing, safety_net, video, workers
 from drlctl.envs.simulation.compiled.estimator import HopLoad
 from drlctl.envs.simulation.compiled.state import (
     NONE,
@@ -39,8 +40,8 @@ from drlctl.runtime.energy.radio import LONGEST_IDLE_S
     UPLINK_SPREAD, MEAN_UPLINK_RATE, MEAN_GAP, RECENT_GAP,
 ) = range(len(RAW_FIELDS))  # fmt: skip
 """Row indices of an observation, in the order of RAW_FIELDS."""
-CONTENTION, MACHINES, PRICES, MAY_SEND, RESERVE, OF_JOB, SIZE = (
-    len(RAW_FIELDS) + before for before in (0, 5, 9, 12, 13, 15, 17)
+CONTENTION, MACHINES, PRICES, MAY_SEND, RESERVE, VIDEO, OF_JOB, SIZE = itertools.accumulate(
+    (len(RAW_FIELDS), 5, 4, 3, 1, 2, len(VIDEO_ROW), 2)
 )
 """The first rows of the groups that follow RAW_FIELDS, and the number of all rows.
 
@@ -50,6 +51,7 @@ CONTENTION, MACHINES, PRICES, MAY_SEND, RESERVE, OF_JOB, SIZE = (
     PRICES       the prices that the goals put on a miss, a byte and a joule
     MAY_SEND     1 unless the traffic budget is used up
     RESERVE      `reserve_s` and `spare_s` of an insured request
+    VIDEO        the offered bytes of each video codec
     OF_JOB       of a training job: the seconds of local steps that are left in this round, and the
                  unacknowledged bytes of the update
 """
@@ -92,6 +94,11 @@ def observe(sim: SimState, request: SimulatedRequest, raw: MutableSequence[float
     if request.is_insured:
         raw[RESERVE] = request.claim.reserve_s
         raw[RESERVE + 1] = safety_net.find_spare_s(sim, request)
+    if env.constants.key_every:
+        left_s = raw[DEADLINE] - 2 * raw[UPLINK_DELAY]
+        sendable_bytes = left_s * raw[UPLINK_RATE] - raw[UPLINK_BYTES]
+        link_bytes = sendable_bytes, raw[MEAN_GAP] * raw[UPLINK_RATE]
+        video.write_offers(sim, request, link_bytes, raw, VIDEO)
     raw[OF_JOB] = workers.compute_steps_left_s(env)
     raw[OF_JOB + 1] = update_bytes
 

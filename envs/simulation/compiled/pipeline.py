@@ -11,7 +11,7 @@ from __future__ import annotations
 
 import math
 
-from drlctl.envs.simulation.compiled import attempts, estimator, hops, workers
+from drlctl.envs.simulation.compiled import attempts, estimator, hops, video, workers
 from drlctl.envs.simulation.compiled.state import (
     CANCEL,
     DEVICE,
@@ -36,6 +36,9 @@ from drlctl.runtime.core.peers import congestion, contention, heartbeat, link_es
 def start(sim: SimState, attempt: SimulatedAttempt) -> None:
     """Queue this node's stages or the encoding of the input, or else pass the input on."""
     demand = sim.demands[attempt.path]
+    if demand.video_codec != NONE and not demand.has_job[attempt.tier]:
+        _send_video(sim, attempt)
+        return
     if not demand.has_job[attempt.tier]:
         send(sim, attempt)
         return
@@ -78,6 +81,31 @@ def on_computed(sim: SimState, attempt: SimulatedAttempt) -> None:
         sim.encodings_s[attempt.node][demand.size_key[UPLINK]] = attempt.busy_s
 
 
+def _send_video(sim: SimState, attempt: SimulatedAttempt) -> None:
+    """Send a frame's packets. Only an attempt that may go continues its chain."""
+    if attempt.tier == EDGE:
+        send(sim, attempt)
+        if attempt.state != UPSTREAM:
+            video.end_chain(sim, sim.attempts[attempt.downstream])
+        return
+
+    attempt.video_bytes = video.estimate_bytes(sim, attempt)
+    hop = sim.hops[attempt.hop]
+    round_trip_s = link_estimate.estimate_until_ack_s(
+        hop.estimate, hops.get_transfers(sim, attempt.hop), attempt.video_bytes, sim.env.now_s
+    )
+    if hop.heartbeat.is_reachable and not _is_too_late(sim, attempt, round_trip_s):
+        attempt.video_bytes = video.advance(sim, attempt)
+    send(sim, attempt)
+    if attempt.state != UPSTREAM:
+        video.end_chain(sim, attempt)
+
+
+def _is_too_late(sim: SimState, attempt: SimulatedAttempt, round_trip_s: float) -> bool:
+    left_s = attempt.due_at_s - sim.env.now_s
+    return round_trip_s + attempt.estimate.upstream_s > left_s + ROUNDING_S
+
+
 def send(sim: SimState, attempt: SimulatedAttempt) -> None:
     """Send an attempt upstream, unless the node there is lost or could not respond on time."""
     now_s = sim.env.now_s
@@ -97,7 +125,7 @@ def send(sim: SimState, attempt: SimulatedAttempt) -> None:
 
     round_trip_s = link_estimate.estimate_until_ack_s(link, transfers, num_bytes, now_s)
     left_s = attempt.due_at_s - now_s
-    if round_trip_s + attempt.estimate.upstream_s > left_s + ROUNDING_S:
+    if _is_too_late(sim, attempt, round_trip_s):
         end(sim, attempt, REFUSAL)
         return
 
@@ -142,6 +170,7 @@ def on_reply(sim: SimState, attempt: SimulatedAttempt, kind: int) -> None:
 def on_unreachable(sim: SimState, hop: int) -> None:
     """End the attempts that a lost server has."""
     hops.forget_transfers(sim, hop, math.inf)
+    video.end_chains(sim.hops[hop])
     place = sim.hops[hop].first_attempt
     while place != NONE:
         attempt = sim.attempts[place]

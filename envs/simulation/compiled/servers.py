@@ -43,6 +43,7 @@ def on_work(sim: SimState, event: ScheduledEvent) -> None:
         sim, sim.requests[event.request], hop.upper, sender.path, server.first_hop
     )
     attempt.downstream = sender.place
+    attempt.video_bytes = sender.video_bytes
     sender.upstream = attempt.place
     attempt.due_at_s = event.time_s
     server.expires_at_s = min(server.expires_at_s, max(event.at_s, attempt.due_at_s))

@@ -16,10 +16,12 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 import numpy as np
+from msgspec.structs import asdict
 
 from drlctl.envs.cost.exit_paths import find_correct_predictions, find_escalations
 from drlctl.envs.cost.model import CostModel, build_cost_model
 from drlctl.envs.cost.training_job import build_training_job
+from drlctl.envs.cost.video_profile import fit_to_video
 from drlctl.envs.scenario import Scenario
 from drlctl.envs.simulation.compiled.demands import build_demands, move_to_servers
 from drlctl.envs.simulation.compiled.state import Constants, pack_records
@@ -33,6 +35,7 @@ from drlctl.runtime.core.reserve import Rung
 from drlctl.runtime.errors import InvalidConfig, InvalidProfile
 from drlctl.runtime.messages import TIERS, Decision, Pin
 from drlctl.runtime.profiling.profile import Profile
+from drlctl.runtime.transport.frames import HEADER_BYTES
 
 
 class Setup:
@@ -49,7 +52,7 @@ class Setup:
         pin: Pin | None = None,
     ) -> None:
         self.scenario = scenario
-        self.profile = profile
+        self.profile = profile = fit_to_video(profile, scenario)
         self.num_actions = cost_model.num_decisions
         topology = scenario.topology
         self.connections = [
@@ -151,6 +154,7 @@ def _build_constants(
     files = profile.files
     decodings = [files.decode_s[tier] if files is not None else (0.0, 0.0) for tier in TIERS]
     file_bytes = files.compute_mean_bytes(split) if files is not None else 0.0
+    video = scenario.workload.inputs.video
     return Constants(
         deadline_s=scenario.workload.deadline_s,
         requests_per_device=scenario.workload.num_requests,
@@ -178,6 +182,8 @@ def _build_constants(
         sending_joules_per_byte=radio.slope_watts_per_byte_per_s,
         radio_has_memory=radio.radio_states.has_memory,
         radio=radio.radio_states,
+        input_bytes=next(iter(profile.variants.values())).cut_bytes[0] - HEADER_BYTES,
+        **({} if video is None else asdict(video)),
     )
 
 

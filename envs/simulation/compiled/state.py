@@ -62,6 +62,8 @@ TRAINER = 0
 Those up to LOSS are messages on a hop, and from PONG on they go down. LOSS is the Failure
 `peer_lost`.
 """
+CHAINS_PER_TIER = 5
+"""One for each video codec, and one for a camera's overtaken frames (video.py)."""
 NEW, WAITING, LOCAL, UPSTREAM, ENDING, ENDED = range(6)
 """States of an attempt.
 
@@ -109,6 +111,13 @@ class Constants:
     sending_joules_per_byte: float
     radio_has_memory: bool
     radio: RadioStates = NO_STATES
+    input_bytes: int = 0
+    key_every: int = 0
+    """This and the next are the fields of `VideoConfig` (envs/inputs.py); 0 without a video."""
+    key_bytes: int = 0
+    frame_bytes: int = 0
+    encoded_key_bytes: int = 0
+    encoded_frame_bytes: int = 0
 
 
 @dataclass(slots=True)
@@ -144,6 +153,8 @@ class Demand:
     expected_bytes: Annotated[list[float], 2]
     size_key: Annotated[list[int], 2]
     """For a compressed payload, its column in `SimState.size_errors`; else NONE."""
+    video_codec: int
+    """An index into VIDEO_CODECS, or NONE."""
 
 
 @dataclass(slots=True)
@@ -251,6 +262,9 @@ class SimulatedAttempt:
     arrived_at_s: float
     next_arrival: int
     """On a server, when its Work arrived, and the next attempt in the same receipt."""
+    video_bytes: int
+    chain: int
+    """With a video codec: the size of its Work once that is known, and its chain or NONE."""
     estimate: Estimate
 
 
@@ -479,6 +493,17 @@ class Hop:
     window: int = -1
     """The window of the upper node's NodeCount in which the last heartbeat came."""
 
+    chain_used_at_s: Annotated[list[float], 2 * CHAINS_PER_TIER] = field(
+        default_factory=lambda: [-math.inf] * 2 * CHAINS_PER_TIER
+    )
+    chain_first: Annotated[list[int], 2 * CHAINS_PER_TIER] = field(
+        default_factory=lambda: [0] * 2 * CHAINS_PER_TIER
+    )
+    chain_end: Annotated[list[int], 2 * CHAINS_PER_TIER] = field(
+        default_factory=lambda: [0] * 2 * CHAINS_PER_TIER
+    )
+    """The video chains to edge and cloud: their last use, and the frames that they have sent."""
+
 
 @dataclass(slots=True)
 class LocalSteps:
@@ -553,6 +578,13 @@ class DeviceState:
     heartbeat_joules: float = 0.0
     """Radio energy of heartbeats and probes, which the next admitted request pays for."""
     trends: DeviceTrends = field(default_factory=DeviceTrends)
+    camera_bytes: float = 0.0
+    key_bytes: float = 0.0
+    frame_bytes: float = 0.0
+    encoded_at_s: float = -math.inf
+    video_hop: int = NONE
+    video_tier: int = NONE
+    """These are fields of `Stream` (runtime/core/streams.py); the last two are its destination."""
 
 
 @dataclass(slots=True)

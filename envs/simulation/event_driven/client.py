@@ -6,10 +6,12 @@ from drlctl.envs.simulation.event_driven.clock import Clock
 from drlctl.envs.simulation.event_driven.constants import SimulationConstants
 from drlctl.envs.simulation.event_driven.node import SimulatedNode
 from drlctl.envs.simulation.event_driven.payload import SimulatedInput
+from drlctl.envs.simulation.event_driven.video import SimulatedCamera
 from drlctl.envs.system import PREPARE_S
 from drlctl.envs.workload import draw_requests
 from drlctl.runtime.core.device.machine import DeviceMachine
 from drlctl.runtime.messages import Cancel, Decided, Decision, StartEpisode, Submit
+from drlctl.runtime.transport.codecs.payload import Payload
 
 
 class DeviceClient:
@@ -33,6 +35,8 @@ class DeviceClient:
         self._clock = clock
         self._seed = seed
         self._pinned = pinned
+        video = constants.scenario.workload.inputs.video
+        self._camera = None if video is None else SimulatedCamera(video)
         self.first_id = index * constants.scenario.workload.num_requests
         """The episode-wide id of this device's first request.
 
@@ -67,7 +71,7 @@ class DeviceClient:
         image = example
         if self.requests.perturbed[request_id]:
             image = -1 - request_id - self.first_id  # unique among the requests of all devices
-        self.inputs[request_id] = SimulatedInput(example, image, self._pinned)
+        self.inputs[request_id] = SimulatedInput(example, image, self._pinned, request_id)
 
         scenario = self._constants.scenario
         workload = scenario.workload
@@ -81,5 +85,9 @@ class DeviceClient:
             with_output=not self._constants.profile.classes,
         )
         first_variant = next(iter(self._constants.profile.variants))
-        payload = self._constants.payloads.make(self.inputs[request_id], first_variant, cut=0)
+        payload: Payload = self._constants.payloads.make(
+            self.inputs[request_id], first_variant, cut=0
+        )
+        if self._camera is not None:
+            submit, payload = self._camera.attach(submit, payload, self._clock.now_s)
         self.device.receive("down", b"client", submit, payload)

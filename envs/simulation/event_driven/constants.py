@@ -8,10 +8,11 @@ import sys
 from msgspec.structs import replace
 
 from drlctl.envs.cost.training_job import build_training_job
+from drlctl.envs.cost.video_profile import fit_to_video
 from drlctl.envs.scenario import Scenario
 from drlctl.envs.simulation.event_driven.payload import SimulatedPayloads
 from drlctl.envs.simulation.event_driven.worker import KnownPredictions, Worker
-from drlctl.envs.simulation.manifests import build_tier_manifests
+from drlctl.envs.simulation.manifests import build_tier_manifests, make_frame_spec
 from drlctl.envs.simulation.variation import draw_episode_scenario
 from drlctl.envs.workload import make_background_decision
 from drlctl.runtime.artifacts.examples import Examples, load_sample
@@ -34,12 +35,12 @@ class SimulationConstants:
     ) -> None:
         """`examples` are the split's images. If None, they are loaded when they are needed."""
         self.scenario = scenario
-        self.profile = profile
+        self.profile = profile = fit_to_video(profile, scenario)
         self.split = split
         self.num_examples = len(next(iter(profile.variants.values())).correct[split][0])
 
         self.examples: Examples | None = None
-        input_spec = None
+        input_spec = None if scenario.workload.inputs.video is None else make_frame_spec(profile)
         labels = None
         if needs_images(scenario):
             self.examples = load_images(scenario, self.num_examples, split, examples)

@@ -8,6 +8,7 @@ the virtual clock, as later events. A `Tick` is the machine's timer.
 from __future__ import annotations
 
 from abc import ABC, abstractmethod
+from collections import deque
 from collections.abc import Callable, Iterable
 
 import numpy as np
@@ -16,6 +17,7 @@ from msgspec.structs import replace
 from drlctl.envs.simulation.event_driven.clock import Clock
 from drlctl.envs.simulation.event_driven.inspector import SimulatedInspector
 from drlctl.envs.simulation.event_driven.payload import SimulatedPayload
+from drlctl.envs.simulation.event_driven.video import SimulatedCoder
 from drlctl.envs.simulation.event_driven.worker import Worker
 from drlctl.runtime.core import events
 from drlctl.runtime.core.events import (
@@ -123,6 +125,10 @@ class SimulatedNode(VirtualNode):
 
         It is called whenever a run starts or is cancelled, with the end of the last run.
         """
+        self.coder: SimulatedCoder | None = None
+        """Its video codecs, if the requests are frames."""
+        self._coded: deque[events.Coded] = deque()
+        """Their results, which come before any other event."""
         self.first_step = 0
         """Where it starts in the profile's speed trace."""
         self.neighbours: tuple[str, ...] = ()
@@ -156,6 +162,8 @@ class SimulatedNode(VirtualNode):
             for moving in self.links.report_moving(self.machine.node.peers.active, event.at_s):
                 super().handle(moving)
         super().handle(event)
+        while self._coded:
+            super().handle(self._coded.popleft())
 
     def _perform(self, instruction: Instruction) -> None:
         now_s = self._clock.now_s
@@ -168,9 +176,8 @@ class SimulatedNode(VirtualNode):
                 self._compute(self._worker.compute_batch(instruction, now_s, self.first_step))
             case events.CancelRun(worker=worker):
                 self._cancel(worker)
-            case events.Inspect():
-                inspected = self._inspector.inspect(instruction, now_s)
-                self._clock.at(inspected.at_s, self.handle, inspected)
+            case events.Inspect() | events.Encode() | events.Decode():
+                self._prepare_input(instruction)
             case events.RestartLinks():
                 self.links.restart(instruction)
             case events.Connect():
@@ -183,6 +190,15 @@ class SimulatedNode(VirtualNode):
                 raise SystemFailure(
                     f"the simulator does not support the instruction {type(instruction).__name__}"
                 )
+
+    def _prepare_input(self, job: events.Inspect | events.Encode | events.Decode) -> None:
+        """Perform a job that occupies no worker."""
+        if isinstance(job, events.Inspect):
+            inspected = self._inspector.inspect(job, self._clock.now_s)
+            self._clock.at(inspected.at_s, self.handle, inspected)
+        else:
+            assert self.coder is not None, "only such a node offers the video codecs"
+            self._coded.append(self.coder.perform(job, self._clock.now_s))
 
     def _compute(self, done: Computed | ComputedBatch) -> None:
         """Keep a worker busy until its result `done` is due."""

@@ -15,7 +15,7 @@ from drlctl.runtime.artifacts.manifest import Manifest
 from drlctl.runtime.core.peers.connection import PROBE_WIRE_BYTES
 from drlctl.runtime.messages import Decision, Message, Ping, Pong, Result, TensorSpec, Tier, Work
 from drlctl.runtime.profiling.profile import Profile
-from drlctl.runtime.transport.codecs import is_for_images
+from drlctl.runtime.transport.codecs import is_for_images, is_for_video
 from drlctl.runtime.transport.codecs.payload import IDENTITY, Payload
 from drlctl.runtime.transport.frames import HEADER_BYTES, count_frame_bytes, seal
 
@@ -34,6 +34,8 @@ class SimulatedInput:
     """
     decision: Decision | None = None
     """None before the decision."""
+    number: int = 0
+    """The request's index among those of its device."""
 
 
 class SimulatedPayload(Payload, frozen=True, kw_only=True):
@@ -114,6 +116,8 @@ class SimulatedPayloads:
     def count_bytes(self, message: Message, payload: Payload) -> int:
         """Size of any message on the wire."""
         match message:
+            case Work(decision=decision) if is_for_video(decision.codec):
+                return len(payload.frames[0]) + HEADER_BYTES
             case Work(decision=decision, stage=stage) if self._is_file(stage, decision.codec):
                 return len(payload.frames[0]) + HEADER_BYTES
             case Work(decision=decision, stage=stage):

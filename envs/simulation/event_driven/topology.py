@@ -6,6 +6,7 @@ from drlctl.envs.simulation.event_driven.clock import Clock
 from drlctl.envs.simulation.event_driven.constants import SimulationConstants
 from drlctl.envs.simulation.event_driven.inspector import SimulatedInspector
 from drlctl.envs.simulation.event_driven.node import SimulatedNode
+from drlctl.envs.simulation.event_driven.video import SimulatedCoder
 from drlctl.runtime.core.node_spec import HostedModels
 from drlctl.runtime.messages import Tier
 from drlctl.runtime.node.build import NodeDependencies, build_machine
@@ -41,6 +42,8 @@ def build_simulated_nodes(
             constants.get_worker(config),
             SimulatedInspector(constants, tier, seed),
         )
+        if (video := constants.scenario.workload.inputs.video) is not None:
+            nodes[config.name].coder = SimulatedCoder(video, constants.payloads)
         nodes[config.name].neighbours = tuple(
             name for name in config.neighbours if name != config.name
         )
@@ -63,6 +66,7 @@ def _build_dependencies(constants: SimulationConstants, tier: Tier) -> NodeDepen
         fixed_fractions=constants.fixed_fractions[tier],
         host_cores=constants.cores[tier].number,
         is_profiled=True,
+        has_video=constants.scenario.workload.inputs.video is not None,
         bytes_of=constants.payloads.count_bytes,
         read=constants.predictions.read,
     )

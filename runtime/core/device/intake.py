@@ -84,7 +84,8 @@ class Intake:
         payload = event.payload
         frame = None
         if submit.video is not None or (submit.stream and self._node.spec.has_video):
-            is_private = self.find_max_similarity(submit, with_budget=False) < 1
+            has_privacy_limit = self.find_max_similarity(submit, with_budget=False) < 1
+            is_private = has_privacy_limit or self._node.limits.forbids_camera
             frame, payload = self.streams.take(
                 caller.number, submit, payload, event.at_s, is_private=is_private
             )

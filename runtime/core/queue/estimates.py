@@ -15,6 +15,7 @@ from drlctl.runtime.messages import Decision, Result, Span, Speed
 from drlctl.runtime.messages.common import OmittedOutputs, WantsObjects
 from drlctl.runtime.transport.codecs import PACKED, find_codec, is_for_images, is_for_video
 from drlctl.runtime.transport.codecs.payload import IDENTITY, pack
+from drlctl.runtime.transport.codecs.video import CAMERA
 from drlctl.runtime.transport.frames import HEADER_BYTES, BytesOf, count_sealed_bytes
 
 # The tuning constants are judgements, and do not come from measurements.
@@ -85,6 +86,11 @@ class PayloadSizes:
 
         It is an average of earlier messages, which starts from the codec's own estimate.
         """
+        if request.video is not None and is_for_video(decision.codec):
+            # A usual size; that of the next message depends on the server (runtime/core/video).
+            stream = request.video.stream
+            usual_bytes = stream.camera_bytes if decision.codec == CAMERA else stream.frame_bytes
+            return round(usual_bytes) + HEADER_BYTES
         if cut == 0 and _is_sent_unchanged(request, decision.codec):
             return request.input_bytes + HEADER_BYTES
 
@@ -132,7 +138,7 @@ class PayloadSizes:
 
 def _is_sent_unchanged(request: Request, codec: str) -> bool:
     """Whether a request's input is sent as it has arrived, without being encoded again."""
-    if is_for_video(codec):  # the size of its packets depends on the server
+    if is_for_video(codec):  # an edge passes packets on, and an input outside a stream has none
         return True
     # An image file is encoded again only by a codec for images.
     if request.is_file and (codec == IDENTITY or not is_for_images(codec)):

@@ -66,12 +66,12 @@ def forecast(request: Request, codec: str, peer: Peer, tier: int, at_s: float) -
         usual_bytes = stream.camera_bytes
         coding_s += _estimate_decoding_s(request.video.coded, len(step.packets))
     else:
-        next_bytes, usual_bytes = _get_encoded_bytes(stream, request, at_s)
+        key_bytes, frame_bytes = _get_encoded_bytes(stream, request, at_s)
+        gap = 0
         if not step.restarts:
-            num_frames = request.video.number - stream.chains[step.name].last_frame
-            next_bytes = min(next_bytes, usual_bytes * sizes.scale_to_gap(num_frames))
-        next_bytes *= sizes.scale_to_quantiser(QUANTISERS[codec])
-        usual_bytes *= sizes.scale_to_quantiser(QUANTISERS[codec])
+            gap = max(1, request.video.number - stream.chains[step.name].last_frame)
+        next_bytes = sizes.estimate_encoded_bytes(key_bytes, frame_bytes, QUANTISERS[codec], gap)
+        usual_bytes = frame_bytes * sizes.scale_to_quantiser(QUANTISERS[codec])
     return Forecast(next_bytes + HEADER_BYTES, usual_bytes + HEADER_BYTES, coding_s)
 
 

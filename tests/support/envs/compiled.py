@@ -8,7 +8,7 @@ import msgspec
 import numpy as np
 
 from drlctl.envs.objective import Objective
-from drlctl.envs.observation_batch import JOB_ROWS, RAW_FIELDS
+from drlctl.envs.observation_batch import JOB_ROWS, RAW_FIELDS, VIDEO_ROW
 from drlctl.envs.scenario import Scenario
 from drlctl.envs.simulation.compiled.simulator import VectorSim
 from drlctl.envs.workload import BackgroundConfig
@@ -101,6 +101,8 @@ class EpisodeResult(NamedTuple):
     loss_drop: np.ndarray
     reserve: np.ndarray
     """`RawState.reserve` of each observation, [R, 2, N]; 0 for a request that is not insured."""
+    video: np.ndarray
+    """The offered bytes of the video codecs, [R, VIDEO_ROW, N]."""
 
 
 def run_episode(sim: VectorSim, actions: np.ndarray) -> EpisodeResult:
@@ -110,7 +112,9 @@ def run_episode(sim: VectorSim, actions: np.ndarray) -> EpisodeResult:
     raw = sim.reset(SEEDS)
     num, num_envs = actions.shape
     missing = np.full((num, num_envs), np.nan)
-    observed, job = (np.zeros((num, len(fields), num_envs)) for fields in (RAW_FIELDS, JOB_ROWS))
+    observed, job, video = (
+        np.zeros((num, len(fields), num_envs)) for fields in (RAW_FIELDS, JOB_ROWS, VIDEO_ROW)
+    )
     episode = EpisodeResult(
         missing.copy(),
         missing.copy(),
@@ -119,6 +123,7 @@ def run_episode(sim: VectorSim, actions: np.ndarray) -> EpisodeResult:
         job,
         np.zeros(num_envs),
         np.zeros((num, 2, num_envs)),
+        video,
     )
     for index in range(num):
         episode.observed[index] = raw.matrix
@@ -126,6 +131,8 @@ def run_episode(sim: VectorSim, actions: np.ndarray) -> EpisodeResult:
             episode.reserve[index] = raw.reserve
         if raw.job is not None:
             episode.job[index] = raw.job
+        if raw.video is not None:
+            episode.video[index] = raw.video[0]
         step = sim.step(actions[sim.request_ids, np.arange(num_envs)])
         raw, ended = step.raw, step.ended
         episode.loss_drop[:] += step.loss_drop

@@ -5,10 +5,12 @@ from __future__ import annotations
 import msgspec
 import numpy as np
 
+from drlctl.envs.inputs import InputsConfig, VideoConfig
 from drlctl.envs.lossy import LossyConfig
 from drlctl.envs.objective import Objective
 from drlctl.envs.scenario import Scenario, Techniques, load_scenario
 from drlctl.envs.workload import WorkloadConfig
+from drlctl.runtime.artifacts.losses import Evidence
 from drlctl.runtime.core.topology import LinkConfig, TierConfig, Topology
 from drlctl.runtime.energy.model import ComputePower, RadioPower
 from drlctl.runtime.messages import LinkView, NodeView, Observation, Trends
@@ -161,6 +163,31 @@ def with_files(profile: Profile) -> Profile:
         others = {codec: _without_first_cut(measured) for codec, measured in info.codecs.items()}
         variants[name] = msgspec.structs.replace(info, codecs=others | {"webp30": webp})
     return msgspec.structs.replace(profile, files=files, variants=variants, takes_images=True)
+
+
+def with_video(scenario: Scenario) -> Scenario:
+    """The scenario with a camera whose packets are small beside the profiles' inputs."""
+    video = VideoConfig(
+        key_every=12,
+        key_bytes=9_000,
+        frame_bytes=900,
+        encoded_key_bytes=2_500,
+        encoded_frame_bytes=400,
+    )
+    workload = msgspec.structs.replace(scenario.workload, inputs=InputsConfig(video=video))
+    return msgspec.structs.replace(scenario, workload=workload)
+
+
+def with_h264(profile: Profile) -> Profile:
+    """The profile of a model whose build has measured int8 and H.264."""
+    changed = {"int8": 4, "h264-24": 1, "h264-30": 3, "h264-36": 8}
+    evidence = {
+        name: Evidence(
+            techniques=(name,), num_examples=100, num_changed=count, saved_time=0, saved_traffic=0
+        )
+        for name, count in changed.items()
+    }
+    return msgspec.structs.replace(profile, evidence=evidence)
 
 
 def _without_first_cut(codec: CodecProfile) -> CodecProfile:

@@ -14,7 +14,7 @@ import numpy as np
 import pytest
 
 from drlctl.agents.heuristics.queue_price import QueuePrice
-from drlctl.envs.cost.model import list_valid_decisions
+from drlctl.envs.cost.model import list_allowed_decisions, list_valid_decisions
 from drlctl.envs.cost.training_job import TrainingJob
 from drlctl.envs.lossy import LossyConfig
 from drlctl.envs.make import resolve
@@ -54,7 +54,9 @@ from tests.support.envs.profiles import (
     unemulated,
     with_cores,
     with_files,
+    with_h264,
     with_techniques,
+    with_video,
 )
 from tests.support.envs.simulated_job import JOB, LONG, SHORT, constant, varying
 
@@ -101,6 +103,9 @@ def check(scenario: Scenario, profile: Profile, decisions: Sequence[Decision]) -
         check_observed(compiled.observed[begun, :, env], by_nodes.matrix.T[begun], trends)
         reserve = 0.0 if by_nodes.reserve is None else by_nodes.reserve.T
         np.testing.assert_allclose(compiled.reserve[:, :, env], reserve, rtol=0, atol=1e-4)
+        if by_nodes.video is not None:
+            offered_bytes = by_nodes.video[0].T[begun]
+            assert np.isclose(compiled.video[begun, :, env], offered_bytes, rtol=1e-3).mean() > 0.98
         if job is not None and by_nodes.job is not None:
             np.testing.assert_allclose(compiled.job[:, :, env], by_nodes.job.T, rtol=0, atol=1e-6)
             assert compiled.loss_drop[env] == pytest.approx(job.loss_drop, abs=1e-9)
@@ -207,6 +212,32 @@ def test_it_is_exact_with_a_safety_net(name: str) -> None:
     profile = with_files(make_rich_profile(scenario))
     outcomes = check(scenario, profile, list_valid_decisions(profile, techniques))
     assert sum(outcome.first_decision is not None for outcome in outcomes) >= 10
+
+
+H264 = ("h264-24", "h264-30", "h264-36")
+VIDEOS = {
+    "camera": (("camera", "identity"), {"workload__deadline_s": 0.3}),
+    "camera with a cloud": (("camera", "identity"), {"workload__deadline_s": PATIENT_S}),
+    "camera with outages": (("camera", "identity"), {"topology__uplink": BREAKING}),
+    "h264": (H264, {"workload__deadline_s": 0.3}),
+    "h264 with a cloud": (H264, {"workload__deadline_s": PATIENT_S}),
+}
+
+
+@pytest.mark.parametrize("name", long_except(VIDEOS, "camera with outages", "h264 with a cloud"))
+def test_it_is_exact_with_a_video(name: str) -> None:
+    """They differ if an edge refuses to pass a packet on, or much happens during an encoding."""
+    codecs, changes = VIDEOS[name]
+    scenario = with_video(changed(lossy=LossyConfig(always=("all",)), **changes))
+    profile = with_h264(with_files(make_profile(scenario)))
+    offloads = ((0, 7), (0, 0)) if "cloud" in name else ((0, 7),)
+    decisions = [
+        decision
+        for decision in list_allowed_decisions(profile, scenario)
+        if decision.cuts == (7, 7) or (decision.cuts in offloads and decision.codec in codecs)
+    ]
+    assert set(codecs) <= {decision.codec for decision in decisions}
+    check(scenario, profile, decisions)
 
 
 @pytest.mark.parametrize("job", [JOB, SHORT, LONG], ids=["medium", "short rounds", "long rounds"])
