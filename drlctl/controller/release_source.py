@@ -7,7 +7,7 @@ An order is the operator's instruction to bring a release into use, as `drlctl r
 from __future__ import annotations
 
 import logging
-from contextlib import ExitStack
+from contextlib import ExitStack, suppress
 from pathlib import Path
 
 import msgspec
@@ -79,10 +79,14 @@ class ReleaseSource:
         Raises InvalidRelease, InvalidBundle or InvalidProfile.
         """
         stored = self.folder.read(number, Keyring(self._keys).read_signers())
-        return LoadedRelease(
-            stored,
-            {model: self.folder.policy(stored.release, model) for model in stored.release.policies},
-        )
+        release = stored.release
+        policies = {model: self.folder.policy(release, model) for model in release.policies}
+        allowance = read_limits(release.site_config).allowance
+        for each in release.models:
+            with suppress(DrlctlError):  # no node loads such a model, so it has no requests
+                manifest = self.folder.manifest(each)
+                policies[each.model] = policies[each.model].add_video_actions(manifest, allowance)
+        return LoadedRelease(stored, policies)
 
     def read_limits(self) -> bytes:
         """The limits of the last order, for Rollouts.

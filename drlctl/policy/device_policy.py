@@ -36,7 +36,6 @@ from msgspec.structs import replace
 from drlctl.agents.learned.policy import BundlePolicy
 from drlctl.agents.own_policies import find_heuristic
 from drlctl.envs.cost.model import CostModel
-from drlctl.envs.cost.video import add_video_actions
 from drlctl.envs.observation_batch import RawState
 from drlctl.policy.drift import MAX_ADJUSTED, MAX_DRIFT, DriftWatch
 from drlctl.policy.model_policy import ModelPolicy, open_policy
@@ -53,7 +52,6 @@ from drlctl.runtime.messages import Decision, DeviceReport, Observation, Outcome
 from drlctl.runtime.messages.common import LossLevel
 from drlctl.runtime.messages.health import MAX_ERROR_CHARS
 from drlctl.runtime.node.config import NodeConfig
-from drlctl.runtime.transport.codecs.video import takes_video
 
 log = logging.getLogger(__name__)
 
@@ -331,11 +329,7 @@ class PolicyLoader:
         if policy.warning:
             log.warning("%s", policy.warning)
 
-        # A class or an agent may count on the action set that it was made for.
-        takes_any_action = not policy.policy_spec or find_heuristic(policy.policy_spec)
-        if takes_any_action and takes_video(manifest.inputs):
-            policy = _add_video_actions(policy, manifest)
-
+        policy = policy.add_video_actions(manifest)
         all_decisions, action_set = _list_for_named_policy(policy, manifest, allowance)
         named_policy: NamedPolicy | NamedPolicyProcess | None = None
         if find_heuristic(policy.policy_spec):
@@ -347,15 +341,6 @@ class PolicyLoader:
         running = RunningPolicy(policy, max_drift, named_policy)
         running.keep_to(manifest, allowance)
         return running
-
-
-def _add_video_actions(policy: ModelPolicy, manifest: Manifest) -> ModelPolicy:
-    """The policy with the video codecs. Releases lack them, for the sake of older devices."""
-    action_set = add_video_actions(policy.bundle.manifest.cost_model, manifest)
-    return policy._replace(
-        bundle=policy.bundle.replace_cost_model(action_set),
-        all_decisions=policy.all_decisions and add_video_actions(policy.all_decisions, manifest),
-    )
 
 
 def _list_for_named_policy(

@@ -21,7 +21,9 @@ from typing import NamedTuple
 import msgspec
 from msgspec.structs import replace
 
+from drlctl.agents.heuristics import HEURISTICS
 from drlctl.agents.heuristics.pretrained import build_pretrained_bundle
+from drlctl.agents.heuristics.tuned import TUNED_NAMES
 from drlctl.agents.learned.bundle import (
     Bundle,
     BundleFiles,
@@ -31,8 +33,12 @@ from drlctl.agents.learned.bundle import (
     pack_bundle,
 )
 from drlctl.envs.cost.model import CostModel
+from drlctl.envs.cost.video import add_video_actions
+from drlctl.runtime.artifacts.losses import Allowance
+from drlctl.runtime.artifacts.manifest import Manifest
 from drlctl.runtime.errors import InvalidBundle
 from drlctl.runtime.host.advice import quote
+from drlctl.runtime.transport.codecs.video import takes_video
 
 PRETRAINED = "pretrained"
 TRAINED = "trained agent"
@@ -111,6 +117,22 @@ class ModelPolicy(NamedTuple):
         A substitute keeps the digest of the trained policy for its release, but is not that policy.
         """
         return PRETRAINED if self.is_substitute else self.digest
+
+    def add_video_actions(
+        self, manifest: Manifest, allowance: Allowance | None = None
+    ) -> ModelPolicy:
+        """The policy with the video codecs, as a device runs it. It keeps its digest.
+
+        Releases lack them, so that older devices can load those. A class or an agent gets none,
+        because it may count on its action set. `allowance` is as for `add_video_actions`.
+        """
+        takes_any_action = self.policy_spec.partition(" ")[0] in ("", *HEURISTICS, *TUNED_NAMES)
+        if not takes_any_action or not takes_video(manifest.inputs):
+            return self
+
+        action_set = add_video_actions(self.bundle.manifest.cost_model, manifest, allowance)
+        every = self.all_decisions and add_video_actions(self.all_decisions, manifest, allowance)
+        return self._replace(bundle=self.bundle.replace_cost_model(action_set), all_decisions=every)
 
     def change_costs(self, **fields: object) -> ModelPolicy:
         """The same policy with other values in these fields of its cost models.

@@ -238,7 +238,7 @@ def _warn_of_unused_settings(
     defaults = set(NO_TECHNIQUES.image_codecs), set(select_image_codecs(profile.evidence))
     if set(techniques.image_codecs) not in defaults:
         named.update(techniques.image_codecs)
-    if unused := named - {decision.codec for decision in useful}:
+    if unused := named - {decision.codec for decision in useful} - (used & QUANTISERS.keys()):
         log.warning(
             "codecs has %s, which the policy for %s cannot use within [lossy] and the privacy"
             " limit",

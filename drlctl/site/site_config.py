@@ -106,6 +106,7 @@ def read_limits(site_config: str) -> RequestLimits:
         },
         filter_threshold=device.filter.threshold if device.filter else -1,
         neighbours=scenario.topology.neighbours,
+        forbids_camera=scenario.forbids_camera,
     )
 
 

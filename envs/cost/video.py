@@ -22,23 +22,26 @@ from drlctl.envs.cost.latency import (
 )
 from drlctl.envs.cost.model import CostModel, list_video_decisions
 from drlctl.envs.observation_batch import VIDEO_ROW, FloatArray
-from drlctl.runtime.artifacts.losses import JudgedModel, estimate_agreement
+from drlctl.runtime.artifacts.losses import Allowance, JudgedModel, estimate_agreement
 from drlctl.runtime.transport.codecs.video import CAMERA, QUANTISERS
 
 _LATENCY = LINEAR.index("latency_s")
 _IMPOSED = LINEAR.index("uplink_imposed")
 
 
-def add_video_actions(cost_model: CostModel, model: JudgedModel) -> CostModel:
+def add_video_actions(
+    cost_model: CostModel, model: JudgedModel, allowance: Allowance | None = None
+) -> CostModel:
     """Append the decisions with `camera`, and with each H.264 that the model's build has measured.
 
-    The caller has to set the loss levels of the latter.
+    With an `allowance`, only those that it allows are added. Without one, the caller has to set the
+    loss levels.
     """
     codecs = (CAMERA, *(codec for codec in QUANTISERS if codec in (model.evidence or ())))
     added = [
         decision
         for decision in list_video_decisions(cost_model.decisions, model, codecs)
-        if decision not in cost_model
+        if decision not in cost_model and (allowance is None or allowance.allows(model, decision))
     ]
     if not added:
         return cost_model
@@ -54,8 +57,12 @@ def add_video_actions(cost_model: CostModel, model: JudgedModel) -> CostModel:
         if decision.codec != CAMERA:
             errors[path] = 1 - (1 - errors[path]) * (estimate_agreement(model, decision) or 0.0)
 
+    levels = longer.loss_levels
+    if levels and allowance is not None:
+        levels = (*cost_model.loss_levels, *(allowance.classify(model, each) for each in added))
     return replace(
         longer,
+        loss_levels=levels,
         decisions=(*cost_model.decisions, *added),
         uplink_bytes=tuple(uplink_bytes),
         wan_bytes=tuple(wan_bytes),

@@ -35,7 +35,7 @@ def fit_to_video(profile: Profile, scenario: Scenario) -> Profile:
 
 
 def _describe_codecs(profile: Profile, info: VariantProfile) -> dict[str, CodecProfile]:
-    no_time = dict.fromkeys(TIERS, (0.0,) * len(info.cut_bytes))
+    no_time: dict[str, tuple[float, ...]] = dict.fromkeys(TIERS, (0.0,) * len(info.cut_bytes))
     camera = CodecProfile(
         cut_bytes=(round(VIDEO_BYTES), *info.cut_bytes[1:]),
         encode_s=no_time,

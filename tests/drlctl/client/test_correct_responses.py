@@ -12,8 +12,10 @@ import pytest
 from PIL import ExifTags, Image
 
 from drlctl.client.client import Client
+from drlctl.runtime.media.video import read_frames
 from drlctl.runtime.transport.session import Session
 from drlctl.runtime.transport.sockets import Context
+from tests.support.core.video_site import write_clip
 from tests.support.live.cli import RunHere
 from tests.support.live.node_thread import serving
 from tests.support.live.own_models import node_config
@@ -213,3 +215,24 @@ def test_add_and_show_print_what_is_assumed(tmp_path: Path, run_here: RunHere) -
             "--classes option red | 1 | blue",
         } <= set(lines)
         assert "note: no int8 variant, because there are no data to calibrate it" in lines
+
+
+def test_an_edge_responds_to_a_videos_packets_as_to_its_pixels(
+    run_here: RunHere, tmp_path: Path
+) -> None:
+    write(tmp_path, f"(float[1,3,96,96] x) => (float[1,3] rgb) {{ {COLOURS} }}")
+    frames = list(read_frames(write_clip(tmp_path / "gate.mp4", count=12, bf="2")))[::2]
+    with served(run_here, tmp_path, "--preprocess", "0-1") as (client, decisions, _):
+        on_edge = [decision for decision in decisions if " d0-" in decision][-1]
+        pixels, camera = (
+            [
+                client.infer(frame, stream=codec, decision=f"{on_edge} {codec}", deadline_s=30.0)
+                for frame in frames
+            ]
+            for codec in ("identity", "camera")
+        )
+
+    assert {response.outcome.decision.codec for response in camera} == {"camera"}
+    np.testing.assert_equal(
+        [response.tensors for response in camera], [response.tensors for response in pixels]
+    )

@@ -48,9 +48,7 @@ def released() -> CostModel:
 @pytest.fixture(scope="module")
 def extended(released: CostModel) -> CostModel:
     """With the video codecs, as a device has it."""
-    model = add_video_actions(released, PROFILE)
-    levels = tuple(SCENARIO.allowance.classify(PROFILE, one) for one in model.decisions)
-    return replace(model, loss_levels=levels)
+    return add_video_actions(released, PROFILE, SCENARIO.allowance)
 
 
 def observe_frame(bytes_per_s: float = 1e6, frame_gap_s: float = 0.1) -> Observation:

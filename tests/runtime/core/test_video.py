@@ -18,6 +18,7 @@ from drlctl.runtime.media.video import VideoFrame, read_frames
 from drlctl.runtime.messages import Cancel, Decision, Observation
 from drlctl.runtime.node.workers import video_coder
 from drlctl.runtime.node.workers.video_coder import VideoCoder
+from drlctl.site.site_config import read_limits
 from tests.support.core.exact_site import IN_CLOUD, ON_DEVICE, ON_EDGE
 from tests.support.core.video_site import VideoSite, make_image_manifest, write_clip
 from tests.support.faults.network import CLOUD, DEVICE, EDGE
@@ -312,6 +313,20 @@ def test_a_privacy_limit_forbids_both_codecs(decision: Decision, frames: list[Vi
 
     assert [outcome.status for outcome in site.finish()] == ["ok", "bad_input"]
     assert not site.works
+
+
+@pytest.mark.parametrize(
+    ("codecs", "used"), [('["jpeg75"]', "identity"), ('["jpeg75", "camera"]', "camera")]
+)
+def test_a_list_of_codecs_without_camera_forbids_it(
+    codecs: str, used: str, frames: list[VideoFrame]
+) -> None:
+    site = VideoSite(use_camera_if_offered)
+    site.device.node.limits = read_limits(f"codecs = {codecs}")
+    site.play(frames[:2])
+    site.play(frames[2:3], decision=CAMERA)
+
+    assert list_codecs(site) == [used] * 3
 
 
 @pytest.mark.parametrize(
