@@ -48,6 +48,11 @@ IDLE_SHARE, IDLE_GAIN, MAX_IDLE = 0.2, 0.03, 10
 """Each further response in a row that has hardly waited adds to the gain, to fill new room soon."""
 STEP_PER_S = 0.3
 """Such a response also adds this, because a camera that has fallen behind gets few of them."""
+START_GROWTH, NUM_COLD = 1.3, 2
+"""A new source grows faster by this factor, until more responses than these have waited too long.
+
+The first ones often wait for a connection, a model or a key frame.
+"""
 SPIKE_S = 0.25
 """A queue that is gone within this time, such as that behind a key frame, is no congestion."""
 NUM_TRANSFERS = 100
@@ -81,7 +86,8 @@ class FramePacer:
         """Whether the rate has held a frame back since the last outcome."""
         self._refused_at_s = -math.inf
         self._num_idle = 0
-        self._has_met_queue = False
+        self._num_queued = 0
+        """The responses so far that have waited too long."""
         self._waits: deque[tuple[float, float]] = deque(maxlen=MAX_IN_FLIGHT)
         """When a request was sent, and how long it waited."""
         self._transfers: deque[tuple[int, float]] = deque(maxlen=NUM_TRANSFERS)
@@ -181,9 +187,9 @@ class FramePacer:
     def _adjust_rate(self, wait: float) -> None:
         """`wait` is a multiple of the tolerated one. A rate that is not used up does not grow."""
         self._num_idle = min(self._num_idle + 1, MAX_IDLE) if wait < IDLE_SHARE else 0
-        self._has_met_queue |= wait > 1
-        if wait < IDLE_SHARE and not self._has_met_queue:  # a first response is often slow
-            self.rate_per_s = max(self.rate_per_s, 1 / max(self.service_s, 1 / MAX_RATE_PER_S))
+        self._num_queued += wait > 1
+        if wait < IDLE_SHARE and self._has_refused and self._num_queued <= NUM_COLD:
+            self.rate_per_s = max(START_GROWTH * self.rate_per_s, 1 / max(self.service_s, BURST_S))
 
         if wait > 1:
             slower = self.rate_per_s * math.exp(-GAIN * min(wait - 1, MAX_EXCESS))

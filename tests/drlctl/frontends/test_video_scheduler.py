@@ -128,7 +128,7 @@ def test_cameras_share_a_bottleneck_fairly_and_keep_it_busy_without_missing(site
 def test_a_camera_whose_first_request_has_waited_long_catches_up() -> None:
     pacer = FramePacer()
     outcome = replace(ON_TIME, latency_s=2.0, breakdown=Breakdown(queue_s=(1.9, 0.0, 0.0)))
-    for number in range(70):
+    for number in range(45):
         if pacer.admit(number, number / 10):
             pacer.follow(number, outcome)
             outcome = ON_TIME
