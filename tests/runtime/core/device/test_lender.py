@@ -173,7 +173,7 @@ def test_a_neighbour_is_offered_no_video_decoder() -> None:
 
 
 def test_an_offload_with_a_video_codec_has_a_time_on_a_neighbour() -> None:
-    (hosted,) = HostedModels([tiny_manifest()])
+    hosted = HostedModels([tiny_manifest()]).find("tiny")
     plain = decision((0, 3))
     plans = hosted.plan(plain), hosted.plan(replace(plain, codec="camera"))
     plain_s, camera_s = map(hosted.estimate_rest_on_device_s, plans)
