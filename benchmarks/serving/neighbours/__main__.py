@@ -1,6 +1,6 @@
 """Six slow cameras with bursts: their failures alone, and when they compute for each other.
 
-    python -m benchmarks.serving.neighbours --first 1000 --count 10
+    python -m benchmarks.serving.neighbours --first 1000 --count 4
     python -m benchmarks.serving.neighbours --live
 
 SIMULATED (cameras.py), with drlctl's real state machines and the pretrained policy. A request fails
