@@ -13,8 +13,12 @@ FULL, FILE = "fp32", "identity"
 
 # CPU times of ResNet-18 on one core of an EPYC, relative to the full model's.
 TABLE_TIMES = {
-    **{"int8": 0.51, "refit-160": 0.31, "student": 0.1},
-    **{"jpeg75": 0.02, "webp75": 0.12, "webp30": 0.1},
+    "int8": 0.51,
+    "refit-160": 0.31,
+    "student": 0.1,
+    "jpeg75": 0.02,
+    "webp75": 0.12,
+    "webp30": 0.1,
 }
 DECODING_TIME, DECODING_TIME_PER_BYTE = 0.01, 6e-7
 
