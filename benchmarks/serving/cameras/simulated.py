@@ -17,6 +17,7 @@ from typing import NamedTuple, Protocol
 from benchmarks.serving.cameras.footage import FRAMES_PER_S, NUM_FRAMES, deal_clips
 from benchmarks.serving.cameras.replay import Replay
 from benchmarks.serving.cameras.scores import SLO_S, Answer, Scores, combine, score
+from drlctl.frontends.video.carrying import measure_drift
 from drlctl.frontends.video.scheduler import FrameScheduler
 from drlctl.runtime.messages import Breakdown, Outcome
 from drlctl.runtime.messages.requests import MAX_CARRY_CREDITS
@@ -154,6 +155,7 @@ class _Scheduler:
         self._scheduler = FrameScheduler()
         self._encode = None if codec == "camera" else replay.open_encoder(codec)
         self._last_sent = -1
+        self._last_detected: int | None = None
         self._answers: list[Answer] = []
 
     def add_frame(self, frame: int) -> None:
@@ -173,6 +175,11 @@ class _Scheduler:
         return sum(self._replay.recording.packet_bytes[each % NUM_FRAMES] for each in unsent)
 
     def _end(self, frame: int, outcome: Outcome) -> None:
+        if self._last_detected is not None:
+            carried = self._replay.carry(self._codec, self._last_detected, frame)
+            detected = self._replay.get_objects(self._codec, frame)
+            self._scheduler.pacer.note_drift(measure_drift(carried, detected))
+        self._last_detected = frame
         self._scheduler.add_outcome(frame, outcome)
         self._answer()
 

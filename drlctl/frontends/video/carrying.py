@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from dataclasses import dataclass
+from typing import NamedTuple
 
 import numpy as np
 from msgspec.structs import replace
@@ -10,10 +11,13 @@ from msgspec.structs import replace
 from drlctl.client.responses import InferenceResponse
 from drlctl.runtime.artifacts.manifest import Manifest
 from drlctl.runtime.artifacts.reading import BOXES, CLASS, LABELS
+from drlctl.runtime.inference.boxes import compute_f1
 from drlctl.runtime.media.motion import move_boxes
 
 CARRIED = "carried"
 """The name of the technique in `produced_by`, and in a line's `reused`."""
+SURE = 0.5
+"""Less confident objects come and go from frame to frame, however often a detector runs."""
 
 
 def can_be_carried(manifest: Manifest) -> bool:
@@ -34,12 +38,24 @@ def is_reduced(response: InferenceResponse, manifest: Manifest) -> bool:
     return has_own_input or outcome.exit != len(manifest.exit_ends) - 1
 
 
+def measure_drift(carried: np.ndarray, detected: np.ndarray) -> float:
+    """The error of carried objects [N, 6] in a frame that has its own detection, from 0 to 1."""
+    return 1 - compute_f1(carried, detected, SURE)
+
+
+class Detection(NamedTuple):
+    """The response to the frame with this number."""
+
+    number: int
+    response: InferenceResponse
+
+
 @dataclass(slots=True)
 class _Boxes:
     number: int
     """The frame in which they lie."""
     rows: np.ndarray
-    """[N, 5]: corners as shares of the frame, and the index of the object in its response."""
+    """[N, 7]: corners as shares of the frame, class, confidence, and the index in its response."""
 
 
 class Carrier:
@@ -68,19 +84,14 @@ class Carrier:
         Targets must come in order.
         """
         scale = np.tile(size, 2)
-        boxes = self._moved.get(source)
-        if boxes is None:
-            rows = [(*one.corners / scale, index) for index, one in enumerate(response.objects)]
-            boxes = _Boxes(source, np.array(rows).reshape(-1, 5))
-
-        moved = self._move(boxes, target)
+        moved = self._move(self._find_boxes(response, source, size), target)
         if target > source:
             self._moved[source] = _Boxes(target, moved)
 
         corners = moved[:, :4].clip(0, 1) * scale
         objects = tuple(
             replace(response.objects[int(index)], corners=tuple(box))
-            for index, box in zip(moved[:, 4], corners.tolist(), strict=True)
+            for index, box in zip(moved[:, 6], corners.tolist(), strict=True)
         )
         losses = ", ".join(filter(None, (response.outcome.losses, CARRIED)))
         return replace(
@@ -90,6 +101,24 @@ class Carrier:
             produced_by=losses,
             outcome=replace(response.outcome, losses=losses),
         )
+
+    def compare(self, earlier: Detection, later: Detection, size: tuple[int, int]) -> float:
+        """The `measure_drift` of one detection, if it is carried to the frame of a later one."""
+        carried = self._move(self._find_boxes(earlier.response, earlier.number, size), later.number)
+        return measure_drift(carried, self._find_boxes(later.response, later.number, size).rows)
+
+    def _find_boxes(
+        self, response: InferenceResponse, number: int, size: tuple[int, int]
+    ) -> _Boxes:
+        """The boxes of a frame's response, as far as they have been carried."""
+        if number in self._moved:
+            return self._moved[number]
+
+        rows = [
+            (*one.corners / np.tile(size, 2), one.number, one.probability, index)
+            for index, one in enumerate(response.objects)
+        ]
+        return _Boxes(number, np.array(rows).reshape(-1, 7))
 
     def _move(self, boxes: _Boxes, target: int) -> np.ndarray:
         first, last = sorted((boxes.number, target))

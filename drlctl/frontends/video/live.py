@@ -13,14 +13,16 @@ from collections import deque
 from collections.abc import Callable, Generator
 from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import ExitStack, closing
+from operator import attrgetter
 from typing import NamedTuple
 
 from msgspec.structs import replace
 
-from drlctl.frontends.video.carrying import Carrier, can_be_carried, is_reduced
+from drlctl.frontends.video.carrying import Carrier, Detection, can_be_carried, is_reduced
 from drlctl.frontends.video.pacer import MAX_IN_FLIGHT
 from drlctl.frontends.video.results import AnsweredFrame, FrameResult
 from drlctl.frontends.video.scheduler import MAX_AGE_S, FrameScheduler, FrameVerdict
+from drlctl.runtime.artifacts.reading import BOXES
 from drlctl.runtime.media.motion import MotionEstimator
 from drlctl.runtime.media.video import VideoFrame
 
@@ -43,6 +45,8 @@ Closing the stack cancels the request.
 class _Request(NamedTuple):
     result: Future[FrameResult]
     scope: ExitStack
+    size: tuple[int, int]
+    """The width and height of its frame."""
 
 
 class LiveSource:
@@ -137,13 +141,14 @@ class LiveSource:
             scope = ExitStack()
             sending = self._pool.submit(self._send, frame, num_carried, scope)
             sending.add_done_callback(lambda _: self._has_news.set())
-            self._requests[frame.number] = _Request(sending, scope)
+            self._requests[frame.number] = _Request(sending, scope, frame.image.size)
             self._sent_at_s[frame.number] = frame.at_s
 
     def _take_results(self) -> None:
         ended = [number for number, request in self._requests.items() if request.result.done()]
         for number in ended:
-            result = self._results[number] = self._requests.pop(number).result.result()
+            request = self._requests.pop(number)
+            result = self._results[number] = request.result.result()
             self._last_error = result.error
             outcome = result.outcome
             if outcome is not None:
@@ -154,7 +159,20 @@ class LiveSource:
                 is_smaller = is_reduced(result.response, result.manifest)
                 if not can_be_carried(result.manifest):
                     outcome = replace(result.response.outcome, carry_credits=None)
+                if self._scheduler.may_carry and result.manifest.prediction_type == BOXES:
+                    self._note_drift(Detection(number, result.response), request.size)
             self._scheduler.add_outcome(number, outcome, is_reduced=is_smaller)
+
+    def _note_drift(self, new: Detection, size: tuple[int, int]) -> None:
+        """Tell the pacer how well the detection before this one has predicted it."""
+        earlier = [
+            Detection(number, result.response)
+            for number, result in self._results.items()
+            if number < new.number and result.response is not None
+        ]
+        if earlier:
+            last = max(earlier, key=attrgetter("number"))
+            self._scheduler.pacer.note_drift(self._carrier.compare(last, new, size))
 
     def _make_result(self, frame: VideoFrame, verdict: FrameVerdict) -> FrameResult:
         if verdict.source is None:

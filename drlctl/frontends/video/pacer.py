@@ -2,7 +2,8 @@
 
 Cameras that share a device, a link or a server do not know of each other, but their requests wait
 in the same queues. So each raises its rate while its requests wait less than it tolerates, and
-lowers it otherwise. A slower camera tolerates more, which makes the rates converge.
+lowers it otherwise. A slower camera tolerates more, which makes the rates converge. So does one
+whose carried boxes go wrong sooner, which moves detections to where they add the most.
 Source: Kumar et al., "Swift: delay is simple and effective for congestion control in the
 datacenter", SIGCOMM 2020, whose target delay also grows as a flow's share shrinks.
 
@@ -18,7 +19,8 @@ from drlctl.runtime.messages import ANSWERED, Outcome
 
 MAX_IN_FLIGHT = 16
 """Enough for 30 frames a second over a round trip of half a second."""
-MIN_RATE_PER_S, MAX_RATE_PER_S = 0.2, 200.0
+MIN_RATE_PER_S, MAX_RATE_PER_S = 0.4, 200.0
+"""At the lowest rate, the next detection comes before the last one is too old to be carried."""
 MIN_PATIENCE_S = 1.0
 """A request holds back others for at least this long.
 
@@ -34,6 +36,13 @@ detections older. If the SLO leaves too little, it is a share of the latency wit
 """
 FAIRNESS = 0.75
 """The tolerated wait falls with this power of the rate."""
+USUAL_DRIFT, LEAST_DRIFT = 0.25, 0.05
+"""The tolerated wait grows with a camera's drift, and is the usual one at the first of these.
+
+The second is added to each drift, so that a scene without objects is still watched.
+"""
+DRIFT_SMOOTHING = 0.3
+"""The weight of the latest detection in the drift."""
 GAIN, MAX_EXCESS = 0.1, 3.0
 """One response changes the rate by GAIN times its wait's relative distance from the tolerated one.
 
@@ -69,6 +78,8 @@ class FramePacer:
         self.rate_per_s = math.inf
         self.service_s = 0.0
         """The latency of the last response, without its waits."""
+        self._drift = USUAL_DRIFT
+        """The usual error of carried boxes when the next detection comes, as 1 minus their F1."""
         self._compute_s = 0.0
         """Its longest computation."""
         self._computed_at_s = -math.inf
@@ -155,6 +166,10 @@ class FramePacer:
         self._limit = math.ceil(self.rate_per_s * usual_s) + 1
         self._patience_s = max(outcome.deadline_s, 2 * outcome.latency_s, MIN_PATIENCE_S)
 
+    def note_drift(self, drift: float) -> None:
+        """Take in how far the boxes of one detection, carried to the next, were from that one's."""
+        self._drift += DRIFT_SMOOTHING * (drift - self._drift)
+
     def _measure_wait_s(self, outcome: Outcome) -> float:
         """The time in the queues of nodes and links.
 
@@ -182,7 +197,8 @@ class FramePacer:
 
     def _find_tolerance_s(self) -> float:
         at_one_per_s = max(self._slack_s, SERVICE_SHARE * self.service_s, 1e-3)
-        return at_one_per_s / self.rate_per_s**FAIRNESS
+        need = (self._drift + LEAST_DRIFT) / (USUAL_DRIFT + LEAST_DRIFT)
+        return need * at_one_per_s / self.rate_per_s**FAIRNESS
 
     def _adjust_rate(self, wait: float) -> None:
         """`wait` is a multiple of the tolerated one. A rate that is not used up does not grow."""

@@ -5,8 +5,8 @@ changed, and every frame is answered before its SLO ends. It gets the *detection
 response to a sent frame, that is nearest in time. It waits as long as a nearer one may still come,
 which may be its own or that of a later frame.
 
-If the device allows no carrying, each sent frame waits for its own response, and the others are
-dropped.
+If the device allows no carrying, or responses always take longer than MAX_AGE_S, each sent frame
+waits for its own response, and the others are dropped.
 
 There is no I/O and no clock here. All times are on the caller's clock.
 """
@@ -97,6 +97,11 @@ class FrameScheduler:
         """The numbers of the frames so far that a future verdict may name."""
         return {*self._sent, *(frame.number for frame in self._waiting)}
 
+    @property
+    def _can_carry(self) -> bool:
+        """Whether there are credits, and a detection can come before it is too old to carry."""
+        return self._num_credits > 0 and self.pacer.service_s < MAX_AGE_S
+
     def add_frame(
         self,
         number: int,
@@ -118,7 +123,7 @@ class FrameScheduler:
         self._scene += is_cut
         frame = _Frame(number, at_s, self._scene, "refused")
         has_reference = self._reference is not None and self._reference[0].scene == self._scene
-        can_carry = len(self._waiting) < self._num_credits
+        can_carry = self._can_carry and len(self._waiting) < self._num_credits
 
         if can_carry and has_reference and self._is_unchanged(at_s, thumbnail):
             frame.state = "unchanged"
@@ -217,7 +222,7 @@ class FrameScheduler:
 
     def _judge(self, frame: _Frame, now_s: float) -> FrameVerdict | float:
         """The frame's verdict, or else the time until which it waits."""
-        if not self._num_credits:
+        if not self._can_carry:
             return self._judge_alone(frame)
 
         detections = [one for one in self._list_sources(frame) if one.state == "detected"]
@@ -268,7 +273,7 @@ class FrameScheduler:
 
         Until the device has said whether they may be carried, they stay for MAX_AGE_S.
         """
-        if self._num_credits:
+        if self._can_carry:
             return
 
         until_s = now_s - MAX_AGE_S if self.may_carry is None else math.inf

@@ -49,6 +49,7 @@ class Site:
     slo_s: float = SLO_S
     credits: int | None = 300
     thumbnail: np.ndarray | None = None
+    drifts: tuple[float, ...] = ()
 
     def run(self, duration_s: float) -> list[Camera]:
         self._events: list[tuple[float, int, Camera, Callable[[float], None]]] = []
@@ -58,6 +59,9 @@ class Site:
         self.latencies_s: list[float] = []
 
         cameras = [Camera() for _ in range(self.num_cameras)]
+        for camera, drift in zip(cameras, self.drifts, strict=False):
+            for _ in range(20):
+                camera.scheduler.pacer.note_drift(drift)
         for camera in cameras:
             self._plan(self._random.random(), camera, partial(self._film, camera))
 
@@ -162,6 +166,22 @@ def test_late_responses_are_carried_to_frames_that_are_on_time() -> None:
     (camera,) = Site(round_trip_s=0.45).run(10.0)
     assert Counter(one.number - one.source for one in camera.verdicts[50:]).keys() == {3}
     assert max(camera.waits_s[10:]) < SLO_S
+
+
+def test_a_model_that_is_too_slow_for_carrying_gives_its_late_responses() -> None:
+    (camera,) = Site(compute_s=4.0).run(30)
+    actions = [verdict.action for verdict in camera.verdicts]
+    assert actions.count("own") >= 6
+    assert "expire" not in actions
+
+
+@pytest.mark.slow
+def test_a_camera_whose_boxes_drift_gets_more_detections() -> None:
+    drifts = (0.0, 0.5) * 4
+    cameras = Site(len(drifts), compute_s=0.06, drifts=drifts).run(60)
+    calm, busy = ([len(camera.sent) for camera in cameras[first::2]] for first in (0, 1))
+    assert min(busy) > 2 * max(calm)
+    assert all(each.action != "expire" for camera in cameras for each in camera.verdicts[100:])
 
 
 def test_a_frame_waits_for_a_later_detection_that_is_nearer() -> None:

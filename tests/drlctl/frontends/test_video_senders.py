@@ -13,7 +13,7 @@ import pytest
 from msgspec.structs import replace
 
 from drlctl.client.responses import FoundObject, InferenceResponse
-from drlctl.frontends.video.carrying import Carrier
+from drlctl.frontends.video.carrying import Carrier, Detection
 from drlctl.frontends.video.live import LiveSource
 from drlctl.frontends.video.pacer import MAX_IN_FLIGHT
 from drlctl.frontends.video.recording import FrameWindow, answer_recording
@@ -163,6 +163,15 @@ def test_a_request_is_cancelled_when_its_source_ends() -> None:
     source = LiveSource(hang, may_carry=False)
     assert list(source.answer(film(1, ending, closed), ending, stopping)) == []
     assert cancelled.is_set()
+
+
+@pytest.mark.parametrize(("left", "drift"), [(60, 0), (40, 1)])
+def test_drift_is_the_error_of_carried_boxes_at_the_next_detection(left: int, drift: int) -> None:
+    carrier = Carrier()
+    carrier.add_field(2, np.full((4, 4, 2), (0.1, 0), np.float32))
+    earlier = Detection(1, make_response(make_outcome(0.1), (40, 10, 60, 90)))
+    later = Detection(2, make_response(make_outcome(0.1), (left, 10, left + 20, 90)))
+    assert carrier.compare(earlier, later, (200, 100)) == drift
 
 
 def test_boxes_are_carried_both_ways_in_pixels_until_they_leave() -> None:
