@@ -33,7 +33,7 @@ class Installation(NamedTuple):
     python: Path
 
     def has_command(self, name: str) -> bool:
-        asking = [str(self.python), "-P", "-m", "drlctl", name, "--help"]
+        asking = [str(self.python), "-I", "-m", "drlctl", name, "--help"]
         return subprocess.run(asking, capture_output=True, check=False).returncode == 0
 
 
