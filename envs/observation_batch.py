@@ -20,6 +20,7 @@ from drlctl.runtime.core.reports.trends import advance_trends
 from drlctl.runtime.errors import InvalidInput
 from drlctl.runtime.messages import JobView, Observation, Trends
 from drlctl.runtime.messages.common import LossLevel
+from drlctl.runtime.transport.codecs.compact import COMPACT
 from drlctl.runtime.transport.codecs.video import VIDEO_CODECS
 
 JOB_ROWS = (
@@ -60,7 +61,9 @@ MAX_SCALE = 1e4
 VIDEO_ROW = {
     offer: row for row, offer in enumerate(itertools.product(("edge", "cloud"), VIDEO_CODECS))
 }
-"""A server's tier and a video codec -> their row in `RawState.video`."""
+"""A server's tier and a video codec -> their row in `RawState.offers`."""
+OFFER_ROW = VIDEO_ROW | {("edge", COMPACT): len(VIDEO_ROW), ("cloud", COMPACT): len(VIDEO_ROW) + 1}
+"""The same for all offered codecs."""
 
 
 class _RawField:
@@ -100,9 +103,9 @@ class RawState:
         input_scale: [N] the sizes of the inputs relative to the typical one. None if all are 1.
         max_loss: [N] the values of `Observation.max_loss`. None if all accept a degraded response.
         pressure: [N] the values of `Observation.pressure`. None if all are 0.
-        video: [2, VIDEO_ROW, N] the bytes and then the seconds of `Observation.video`, and 0 for a
-            codec that is not offered. None if none is.
-        frame_gap_s: [N] the values of `Observation.frame_gap_s`. None if `video` is.
+        offers: [3, OFFER_ROW, N] the bytes, `coding_s` and `worker_s` of `Observation.offers`, and
+            0 for a codec that is not offered. None if none is.
+        frame_gap_s: [N] the values of `Observation.frame_gap_s`. None if all are 0.
         reserve: [2, N] the values of `Observation.reserve_s` and `spare_s`. None if no request is
             insured.
         is_late: [N] 1 for the requests that can no longer meet their SLO. None if all can.
@@ -119,11 +122,11 @@ class RawState:
         "matrix",
         "max_loss",
         "max_similarity",
+        "offers",
         "pressure",
         "prices",
         "reserve",
         "tensor_bytes",
-        "video",
     )
 
     # The rows in their order. Those that envs/cost/latency.py uses together are adjacent.
@@ -177,7 +180,7 @@ class RawState:
         input_scale: FloatArray | None = None,
         max_loss: FloatArray | None = None,
         pressure: FloatArray | None = None,
-        video: FloatArray | None = None,
+        offers: FloatArray | None = None,
         frame_gap_s: FloatArray | None = None,
         reserve: FloatArray | None = None,
         is_late: FloatArray | None = None,
@@ -193,7 +196,7 @@ class RawState:
         self.prices = prices
         self.max_loss = max_loss
         self.pressure = pressure
-        self.video = video
+        self.offers = offers
         self.frame_gap_s = frame_gap_s
         self.reserve = reserve
         self.is_late = is_late
@@ -228,8 +231,9 @@ class RawState:
             raw.max_loss = np.array([observation.max_loss], float)
         if observation.pressure:
             raw.pressure = np.array([observation.pressure])
-        if observation.video:
-            raw.video = _tabulate_offers([observation])
+        if observation.offers:
+            raw.offers = _tabulate_offers([observation])
+        if observation.frame_gap_s:
             raw.frame_gap_s = np.array([observation.frame_gap_s])
         return raw
 
@@ -297,7 +301,7 @@ class RawState:
             input_scale=scales if (scales != 1).any() else None,
             max_loss=max_loss if (max_loss < LossLevel.DEGRADED).any() else None,
             pressure=pressure if pressure.any() else None,
-            video=_tabulate_offers(observations),
+            offers=_tabulate_offers(observations),
             frame_gap_s=frame_gap_s if frame_gap_s.any() else None,
             reserve=reserve if reserve.any() else None,
             is_late=is_late if is_late.any() else None,
@@ -337,15 +341,15 @@ def _clip_scale(input_scale: FloatArray) -> FloatArray:
 
 
 def _tabulate_offers(observations: list[Observation]) -> FloatArray | None:
-    """The array `RawState.video`."""
-    if not any(observation.video for observation in observations):
+    """The array `RawState.offers`."""
+    if not any(observation.offers for observation in observations):
         return None
-    video = np.zeros((2, len(VIDEO_ROW), len(observations)))
+    offers = np.zeros((3, len(OFFER_ROW), len(observations)))
     for column, observation in enumerate(observations):
-        for offer in observation.video:
-            if (row := VIDEO_ROW.get((offer.tier, offer.codec))) is not None:
-                video[:, row, column] = offer.num_bytes, offer.coding_s
-    return video
+        for offer in observation.offers:
+            if (row := OFFER_ROW.get((offer.tier, offer.codec))) is not None:
+                offers[:, row, column] = offer.num_bytes, offer.coding_s, offer.worker_s
+    return offers
 
 
 def _list_values(observation: Observation) -> tuple[tuple[float, ...], ...]:

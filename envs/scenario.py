@@ -39,6 +39,7 @@ from drlctl.runtime.messages.common import AtLeastOne, Count, Fraction, NotNegat
 from drlctl.runtime.messages.goals import NO_GOALS, DeviceGoals, Goals
 from drlctl.runtime.training.access import check_files, list_allowed_names
 from drlctl.runtime.transport.codecs import find_codec, is_for_images, is_for_video
+from drlctl.runtime.transport.codecs.compact import COMPACT
 from drlctl.runtime.transport.codecs.video import CAMERA
 
 _Table = TypeVar("_Table", bound=Config)
@@ -325,7 +326,7 @@ class Scenario(Config, kw_only=True):
 
         They include confidence-based exits only if [lossy] names them.
         """
-        named = [name for name in self.codecs if name not in ("identity", CAMERA)]
+        named = [name for name in self.codecs if name not in ("identity", CAMERA, COMPACT)]
         for_images = tuple(name for name in named if is_for_images(name) or is_for_video(name))
         for_tensors = (name for name in named if name not in for_images)
         return Techniques(

@@ -9,7 +9,33 @@ from msgspec.structs import replace
 
 from drlctl.agents.heuristics.selection import Static, is_plain, list_accurate_formats, select
 from drlctl.envs.cost.model import CostModel
-from drlctl.runtime.messages import Decision, Pin, Tier
+from drlctl.envs.cost.predictor import Predictor
+from drlctl.runtime.messages import Decision, Observation, Pin, Tier
+from drlctl.runtime.transport.codecs.compact import COMPACT
+
+NEGLIGIBLE_SHARE = 0.01
+"""A delay below this share of the deadline does not outweigh the bytes that `compact` saves."""
+
+
+class OneServer(Static):
+    """Sends the plain input, or else its `compact` form if that is offered and about as fast.
+
+    `forms` has these two decisions, in that order.
+    """
+
+    def __init__(self, name: str, forms: CostModel) -> None:
+        plain, self._compact = (replace(each, pin=Pin()) for each in forms.decisions)
+        super().__init__(name, plain)
+        self._predictor = Predictor(forms)
+
+    def decide(self, observation: Observation) -> Decision:
+        """The decision for one request."""
+        if not observation.offers:
+            return self.decision
+        predicted = self._predictor.predict_one(observation)
+        plain_s, compact_s = predicted.latency_s
+        is_as_fast = compact_s <= plain_s + NEGLIGIBLE_SHARE * observation.deadline_s
+        return self._compact if predicted.allowed[1] and is_as_fast else self.decision
 
 
 def make_one_tier(cost_model: CostModel, tier: Tier) -> Static:
@@ -30,4 +56,7 @@ def make_one_tier(cost_model: CostModel, tier: Tier) -> Static:
     formats = cost_model.restrict(list_accurate_formats(cost_model, plain))
     sending_s = formats.mean("uplink_bytes") / formats.uplink.rate_bytes_per_s
     fastest = int((formats.mean("device_s") + sending_s).argmin())
+    compact = replace(plain, codec=COMPACT)
+    if formats.decisions[fastest] == plain and compact in cost_model:
+        return OneServer(name, cost_model.restrict([plain, compact]))
     return Static(name, replace(formats.decisions[fastest], pin=Pin()))

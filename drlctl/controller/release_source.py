@@ -85,7 +85,7 @@ class ReleaseSource:
         for each in release.models:
             with suppress(DrlctlError):  # no node loads such a model, so it has no requests
                 manifest = self.folder.manifest(each)
-                policies[each.model] = policies[each.model].add_video_actions(manifest, allowance)
+                policies[each.model] = policies[each.model].add_offered_actions(manifest, allowance)
         return LoadedRelease(stored, policies)
 
     def read_limits(self) -> bytes:

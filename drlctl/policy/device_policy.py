@@ -329,7 +329,7 @@ class PolicyLoader:
         if policy.warning:
             log.warning("%s", policy.warning)
 
-        policy = policy.add_video_actions(manifest)
+        policy = policy.add_offered_actions(manifest)
         all_decisions, action_set = _list_for_named_policy(policy, manifest, allowance)
         named_policy: NamedPolicy | NamedPolicyProcess | None = None
         if find_heuristic(policy.policy_spec):

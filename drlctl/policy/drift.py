@@ -181,7 +181,7 @@ class DriftWatch:
         self.speeds: dict[Tier, TierSpeed] = {}
         self._limit = limit
         self._samples = {part: _Samples() for part in PARTS}
-        is_usual = ~cost_model.is_video.take(cost_model.exit_path_decision)
+        is_usual = ~cost_model.needs_offer.take(cost_model.exit_path_decision)
         self._payload_bytes = (
             _find_typical_bytes(np.compress(is_usual, cost_model.uplink_bytes).tolist()),
             _find_typical_bytes(np.compress(is_usual, cost_model.wan_bytes).tolist()),

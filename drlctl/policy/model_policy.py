@@ -15,6 +15,7 @@ from __future__ import annotations
 
 import hashlib
 from collections.abc import Sequence
+from functools import partial
 from pathlib import Path
 from typing import NamedTuple
 
@@ -33,12 +34,11 @@ from drlctl.agents.learned.bundle import (
     pack_bundle,
 )
 from drlctl.envs.cost.model import CostModel
-from drlctl.envs.cost.video import add_video_actions
+from drlctl.envs.cost.offers import add_offered_actions, list_offered_codecs
 from drlctl.runtime.artifacts.losses import Allowance
 from drlctl.runtime.artifacts.manifest import Manifest
 from drlctl.runtime.errors import InvalidBundle
 from drlctl.runtime.host.advice import quote
-from drlctl.runtime.transport.codecs.video import takes_video
 
 PRETRAINED = "pretrained"
 TRAINED = "trained agent"
@@ -118,20 +118,22 @@ class ModelPolicy(NamedTuple):
         """
         return PRETRAINED if self.is_substitute else self.digest
 
-    def add_video_actions(
+    def add_offered_actions(
         self, manifest: Manifest, allowance: Allowance | None = None
     ) -> ModelPolicy:
-        """The policy with the video codecs, as a device runs it. It keeps its digest.
+        """The policy with the offered codecs, as a device runs it. It keeps its digest.
 
         Releases lack them, so that older devices can load those. A class or an agent gets none,
-        because it may count on its action set. `allowance` is as for `add_video_actions`.
+        because it may count on its action set. `allowance` is as for `add_offered_actions`.
         """
         takes_any_action = self.policy_spec.partition(" ")[0] in ("", *HEURISTICS, *TUNED_NAMES)
-        if not takes_any_action or not takes_video(manifest.inputs):
+        codecs = list_offered_codecs(manifest)
+        if not takes_any_action or not codecs:
             return self
 
-        action_set = add_video_actions(self.bundle.manifest.cost_model, manifest, allowance)
-        every = self.all_decisions and add_video_actions(self.all_decisions, manifest, allowance)
+        extend = partial(add_offered_actions, model=manifest, codecs=codecs, allowance=allowance)
+        action_set = extend(self.bundle.manifest.cost_model)
+        every = self.all_decisions and extend(self.all_decisions)
         return self._replace(bundle=self.bundle.replace_cost_model(action_set), all_decisions=every)
 
     def change_costs(self, **fields: object) -> ModelPolicy:

@@ -5,7 +5,7 @@
 The first four are constraints. A decision that passes them is *allowed*, and
 `Predictor.find_allowed` (predictor.py) applies them in this order:
 
-1. The decision needs a server that is unreachable, or a video codec that is not offered.
+1. The decision needs a server that is unreachable, or a codec that is not offered.
    See `Predictor._find_reachable`.
 2. It reveals more of the input than the request's privacy limit permits.
    See `Predictor._find_private_enough`.
@@ -17,7 +17,8 @@ The first four are constraints. A decision that passes them is *allowed*, and
 The other three are rules of thumb, which choose among the allowed decisions:
 
 5. It computes or encodes on the device, although sending the plain input is faster and costs no
-   more in other respects. A camera's own packets take the place of the plain input.
+   more in other respects. A camera's own packets take the place of the plain input, and so does
+   `compact` where it is faster and no more expensive.
    See `ActionMask._find_slower_than_plain`.
 6. It encodes the input, although that costs more and the link is not the bottleneck.
    See `ActionMask._find_needless_encodings`.
@@ -47,6 +48,7 @@ from drlctl.envs.cost.predictor import BoolArray, Predictor, Timeline
 from drlctl.envs.cost.throughput import Occupancy
 from drlctl.envs.observation_batch import FloatArray, RawState
 from drlctl.runtime.messages import Decision
+from drlctl.runtime.transport.codecs.compact import COMPACT
 from drlctl.runtime.transport.codecs.video import CAMERA
 
 ROUNDING = 1e-5
@@ -69,11 +71,15 @@ class ActionMask:
         """[D] the index of each decision's plain alternative."""
         self._camera = np.array(_list_alternatives(model.decisions, model.exit_ends, CAMERA))
         """The same with a camera's packets."""
+        self._compact = np.array(_list_alternatives(model.decisions, model.exit_ends, COMPACT))
+        """The same with `compact`."""
         is_plain = np.array(
             [each.cuts[0] == 0 and each.codec == "identity" for each in model.decisions]
         )
         self._has_camera = (is_plain & (self._camera != np.arange(len(is_plain))))[:, None]
-        """[D, 1] whether a decision sends the plain input, and has such an alternative."""
+        """[D, 1] whether a decision sends the plain input, and has the alternative `camera`."""
+        self._bulky = np.flatnonzero(is_plain & (self._compact != np.arange(len(is_plain))))
+        """The indices of those that have the alternative `compact`."""
         self._encoded = np.flatnonzero(
             [
                 each.cuts[0] == 0 and each.codec not in ("identity", CAMERA)
@@ -122,11 +128,12 @@ class ActionMask:
         `other_cost` is the result of `compute_other_cost`.
         """
         is_detour = self._compare(self._plain, allowed, timeline, other_cost)
-        if timeline.video_bytes is not None:
+        if timeline.surplus is not None:
             is_detour |= self._compare(self._camera, allowed, timeline, other_cost)
+            is_detour |= self._compare_with_compact(allowed & ~is_detour, timeline, other_cost)
         if timeline.insured is not None:  # their expected losses tell which detours pay
             is_detour &= ~timeline.insured.applies
-        if timeline.video_bytes is not None:
+        if timeline.surplus is not None:
             is_detour |= self._has_camera & allowed.take(self._camera, axis=0)
         return is_detour
 
@@ -138,6 +145,20 @@ class ActionMask:
         if self._encoded.size:
             is_detour[self._encoded] |= self._find_needless_encodings(plain, timeline)
         return is_detour & allowed.take(plain, axis=0)
+
+    def _compare_with_compact(
+        self, left: BoolArray, timeline: Timeline, other_cost: FloatArray
+    ) -> BoolArray:
+        """Find the detours beside a decision with `compact` that is `left`.
+
+        The plain input is one only if it is slower, and so keeps a fast link to itself.
+        """
+        is_detour = self._compare(self._compact, left, timeline, other_cost)
+        plain, compact = self._bulky, self._compact[self._bulky]
+        is_slower = timeline.latency_s[plain] > timeline.latency_s[compact]
+        is_no_cheaper = timeline.cost[plain] * (1 + ROUNDING) >= timeline.cost[compact]
+        is_detour[plain] = left[compact] & is_slower & is_no_cheaper
+        return is_detour
 
     def _find_slower_than_plain(
         self, plain: np.ndarray, timeline: Timeline, other_cost: FloatArray
@@ -184,7 +205,7 @@ def _list_alternatives(
 
         # A decision that is partitioned only between servers is no detour, and nor are the packets.
         is_direct = decision.codec == CAMERA or (decision.codec == "identity" and p == 0)
-        is_replaced = codec == CAMERA and decision.cuts == plain_cuts
+        is_replaced = decision.codec == "identity" and decision.cuts == plain_cuts
         if p < end and (not is_direct or is_replaced) and plain in indices:
             alternatives.append(indices[plain])
         else:

@@ -181,8 +181,8 @@ def list_always_included(cost_model: CostModel) -> list[int]:
 
     These are the full reference model on each tier, and each of its early exits on the device.
     Graceful degradation adds each of its variants on each tier. None of them has a codec or
-    `early_exit`, and none is a cascade. The decisions with a video codec are included too, because
-    no sampled state offers one.
+    `early_exit`, and none is a cascade. The decisions with an offered codec are included too,
+    because no sampled state offers one.
     """
     variants = {decision.variant for decision in cost_model.decisions}
     if REFERENCE_VARIANT in variants:
@@ -200,7 +200,7 @@ def list_always_included(cost_model: CostModel) -> list[int]:
     }
 
     def is_included(index: int, decision: Decision) -> bool:
-        if cost_model.is_video[index]:
+        if cost_model.needs_offer[index]:
             return True
         if decision.codec != "identity" or decision.early_exit or decision.first is not None:
             return False

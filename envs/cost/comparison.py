@@ -188,6 +188,9 @@ def _list_expected_compute_s(model: CostModel, path: int, observation: Observati
         if observation.tensor_bytes:  # the input came as tensors, so no tier has decoded a file
             tier_s -= float(model.decoding_s[fact][path])
         expected_s.append(tier_s * node.time_factor * scale)
+
+    codec = model.exit_path_steps[path].codec
+    expected_s[0] += next((one.worker_s for one in observation.offers if one.codec == codec), 0.0)
     return expected_s
 
 

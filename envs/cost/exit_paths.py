@@ -33,10 +33,13 @@ from drlctl.runtime.inference.calibration import calibrate, thin_checks
 from drlctl.runtime.messages import TIERS, Decision
 from drlctl.runtime.profiling.profile import Profile, read_bits
 from drlctl.runtime.transport.codecs import is_for_images
+from drlctl.runtime.transport.codecs.compact import COMPACT
 from drlctl.runtime.transport.frames import HEADER_BYTES
 
-VIDEO_BYTES = 4000.0
-"""The size of a video codec's message in a cost model. Predictions use the observed one."""
+OFFERED_BYTES = 4000.0
+"""The size of an offered codec's message in a cost model. Predictions use the observed one."""
+OFFERED_S = 1e-4
+"""The least time for which `compact` occupies the device. Predictions add the observed one."""
 
 
 class ExitPath(NamedTuple):
@@ -144,9 +147,9 @@ def find_correct_predictions(
 def find_decoding_tier(decision: Decision) -> int:
     """Return the index of the tier that decodes an image file.
 
-    That is the first tier that computes, or the device if the decision has an image codec.
+    That is the first tier that computes, or the device if it has to encode the pixels.
     """
-    if is_for_images(decision.codec):
+    if is_for_images(decision.codec) or decision.codec == COMPACT:
         return 0
     return decision.cuts.count(0)
 

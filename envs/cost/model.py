@@ -51,7 +51,7 @@ from drlctl.runtime.inference.calibration import EscalationRates
 from drlctl.runtime.messages import TIERS, Decision, Speed, Tier
 from drlctl.runtime.messages.common import LossLevel
 from drlctl.runtime.profiling.profile import Cores, LinkProfile, Overheads, Profile
-from drlctl.runtime.transport.codecs import is_for_video, is_lossless
+from drlctl.runtime.transport.codecs import is_for_video, is_lossless, is_offered
 from drlctl.runtime.transport.codecs.video import CAMERA, VIDEO_CODECS
 
 PER_EXIT_PATH = ("exit_path_decision", "exit_path_exit", "exit_path_share", *FACTS)
@@ -408,9 +408,9 @@ class CostModel(msgspec.Struct, frozen=True, kw_only=True, dict=True, omit_defau
         return all(decision.cuts[0] for decision in self.decisions)
 
     @cached_property
-    def is_video(self) -> np.ndarray:
-        """Whether each decision has a video codec, bool [D]."""
-        return np.array([is_for_video(decision.codec) for decision in self.decisions])
+    def needs_offer(self) -> np.ndarray:
+        """Whether each decision has a codec that the observation must offer, bool [D]."""
+        return np.array([is_offered(decision.codec) for decision in self.decisions])
 
     @cached_property
     def num_exit_paths(self) -> int:
@@ -655,7 +655,7 @@ def list_allowed_decisions(profile: Profile, scenario: Scenario) -> tuple[Decisi
         codecs = [codec for codec in VIDEO_CODECS if codec in known]
         if scenario.forbids_camera:
             codecs.remove(CAMERA)
-        candidates += tuple(list_video_decisions(candidates, profile, codecs))
+        candidates += tuple(list_offered_decisions(candidates, profile, codecs))
     if allowance.agreement:
         candidates += list_cascades(profile)
     valid = tuple(each for each in candidates if allowance.allows(profile, each))
@@ -694,13 +694,13 @@ def list_valid_decisions(
     return tuple(decisions)
 
 
-def list_video_decisions(
+def list_offered_decisions(
     decisions: Sequence[Decision], model: JudgedModel, codecs: Sequence[str]
 ) -> list[Decision]:
-    """List the decisions with these video codecs, for those that send the plain input to a server.
+    """List the decisions with these offered codecs, for those that send the plain input.
 
-    To keep action sets small, they have the last exit, and only `camera` goes with other variants
-    than the full one, on the edge.
+    To keep action sets small, they have the last exit, and only lossless codecs go with other
+    variants than the full one, on the edge.
     """
     last = len(model.exit_ends) - 1
     on_edge = (0, model.exit_ends[last])

@@ -38,8 +38,8 @@ radio awake anyway.
 The cost model of a network for images describes a file of mean size. `_FileEffects` corrects that
 for each request's size. Such a network may also get tensors. They are not decoded, and are so much
 larger that their correction needs the square of the size. All compute times and payload sizes are
-proportional to a request's `input_scale`. The bytes of a video codec are those that the observation
-offers (envs/cost/video.py).
+proportional to a request's `input_scale`. The bytes of `compact` and of a video codec are those
+that the observation offers (envs/cost/offers.py).
 
 `compute_queue_cost` adds what a decision costs other requests, and `find_allowed` applies the
 first four rules of the action mask (envs/cost/action_mask.py).
@@ -78,8 +78,8 @@ from drlctl.envs.cost.latency import (
     find_uses,
 )
 from drlctl.envs.cost.model import CostModel
+from drlctl.envs.cost.offers import OfferEffects, Surplus
 from drlctl.envs.cost.risk import estimate_miss
-from drlctl.envs.cost.video import VideoEffects
 from drlctl.envs.objective import is_linear, price, price_miss
 from drlctl.envs.observation_batch import ROW, FloatArray, RawState
 from drlctl.runtime.energy.model import RadioStates, estimate_request_joules
@@ -209,8 +209,8 @@ class Timeline:
 
         It is 0 for files, and None if all inputs are files.
         """
-        self.video_bytes: FloatArray | None = None
-        """[paths with a video codec, N]: the offered bytes, minus those of the cost model."""
+        self.surplus: Surplus | None = None
+        """What the offers add to the exit paths that need one; None without offers."""
         self.mixed: Timeline | None = None
         """For a timeline of exit paths, the buffers for each decision's means.
 
@@ -285,8 +285,8 @@ class Predictor:
         # For the energy.
         self._radio = _find_costly_radio_states(cost_model)
         device_s = np.array([cost_model.device_s, cost_model.per_file_byte["device_s"]], dtype)
-        joules_per_s = cost_model.compute_power.compute_above_idle_joules(1.0)
-        self._computing_joules = joules_per_s * device_s[:, :, None]
+        self._joules_per_s = cost_model.compute_power.compute_above_idle_joules(1.0)
+        self._computing_joules = self._joules_per_s * device_s[:, :, None]
         """[2, V, 1] the device's compute energy: for a file of mean size, and per further byte."""
         self._joules_per_byte = estimate_request_joules(
             cost_model.compute_power, cost_model.radio_power, 0.0, 1.0, 0.0, received_bytes=0.0
@@ -309,7 +309,7 @@ class Predictor:
             self._degradation = DegradationMask(cost_model)
         self._insurance = Insurance(cost_model) if self._degradation is not None else None
 
-        self._video = VideoEffects(cost_model, dtype) if cost_model.is_video.any() else None
+        self._offers = OfferEffects(cost_model, dtype) if cost_model.needs_offer.any() else None
 
         # For the queue cost.
         self._queue_factors = np.array(cost_model.queue_factors, dtype)[:, None]
@@ -352,6 +352,7 @@ class Predictor:
         timeline.rows[...] = self._average(exit_paths.rows)
         timeline.contended = exit_paths.contended
         timeline.goal_prices = exit_paths.goal_prices
+        timeline.surplus = exit_paths.surplus
         return timeline
 
     def _insure(self, raw: RawState, timeline: Timeline) -> InsuredChoice | None:
@@ -421,10 +422,10 @@ class Predictor:
 
         np.matmul(self._linear, timeline.inputs.columns, out=timeline.linear)
         self._correct_for_input_size(timeline, raw)
-        timeline.video_bytes = None
-        if self._video is not None and raw.video is not None:
+        timeline.surplus = None
+        if self._offers is not None and raw.offers is not None:
             terms = timeline.rows[: len(LINEAR)]
-            timeline.video_bytes = self._video.correct(terms, timeline.inputs, raw.video)
+            timeline.surplus = self._offers.correct(terms, timeline.inputs, raw)
         self._fill_latency(timeline)
         self._fill_extra_joules(timeline, had_factors=had_factors)
         self._fill_cost(timeline, raw)
@@ -494,7 +495,7 @@ class Predictor:
     def _fill_cost(self, timeline: Timeline, raw: RawState) -> None:
         """Fill in the price of the expected quantities, including the prices of goals."""
         has_usual_inputs = raw.input_scale is None and raw.tensor_bytes is None
-        if self._charge_prices is not None and has_usual_inputs and timeline.video_bytes is None:
+        if self._charge_prices is not None and has_usual_inputs and timeline.surplus is None:
             # A linear price needs only one more matrix product.
             np.matmul(
                 self._charge_prices, timeline.charges_by_decision, out=timeline.cost_by_decision
@@ -590,12 +591,16 @@ class Predictor:
                 decoding_joules = self._files.decoding_joules @ timeline.size_powers[:2]
                 expected.energy_joules[:] -= decoding_joules * (1.0 if scale is None else scale)
 
-        if self._video is not None and timeline.video_bytes is not None:
-            paths = self._video.paths
-            expected.uplink_bytes[paths] += timeline.video_bytes
-            expected.wan_bytes[paths] += timeline.video_bytes * self.uses["wan"][paths]
+        if self._offers is not None and timeline.surplus is not None:
+            paths = self._offers.paths
+            more_bytes, more_s = timeline.surplus
+            expected.uplink_bytes[paths] += more_bytes
+            expected.wan_bytes[paths] += more_bytes * self.uses["wan"][paths]
             if not self.cost_model.joules:
-                expected.energy_joules[paths] += timeline.video_bytes * self._joules_per_byte
+                encoding_joules = self._joules_per_s * more_s * timeline.inputs.device_time
+                expected.energy_joules[paths] += (
+                    more_bytes * self._joules_per_byte + encoding_joules
+                )
 
         if scale is not None:
             # The modelled energy of computing and of the sending time has the scale already.
@@ -660,12 +665,12 @@ class Predictor:
         reaches_edge = raw.matrix[ROW["edge_reachable"]] > 0
         reaches_cloud = raw.matrix[ROW["cloud_reachable"]] > 0
         reachable = (reaches_edge | self._without_uplink) & (reaches_cloud | self._without_wan)
-        if self._video is not None:
+        if self._offers is not None:
             reachable &= self.find_offered(raw)
         return reachable
 
     def find_offered(self, raw: RawState) -> BoolArray:
-        """Find the decisions that have no video codec, or one that the observation offers.
+        """Find the decisions whose codec needs no offer, or is one that the observation offers.
 
         Args:
             raw: The N states.
@@ -673,9 +678,9 @@ class Predictor:
         Returns:
             Whether that holds for each decision, bool [D, N], or [D, 1] if for all states alike.
         """
-        if self._video is None or raw.video is None:
-            return ~self.cost_model.is_video[:, None]
-        return self._video.find_offered(raw.video)
+        if self._offers is None or raw.offers is None:
+            return ~self.cost_model.needs_offer[:, None]
+        return self._offers.find_offered(raw.offers)
 
     def _find_private_enough(self, max_similarity: FloatArray) -> BoolArray:
         """Rule 2: find the decisions that keep each request's privacy limit, [D, N]."""

@@ -5,7 +5,7 @@ from __future__ import annotations
 import numpy as np
 from msgspec.structs import replace
 
-from drlctl.envs.cost.exit_paths import VIDEO_BYTES
+from drlctl.envs.cost.exit_paths import OFFERED_BYTES
 from drlctl.envs.scenario import Scenario
 from drlctl.runtime.messages import TIERS
 from drlctl.runtime.profiling.codecs import mark_wrong
@@ -37,7 +37,7 @@ def fit_to_video(profile: Profile, scenario: Scenario) -> Profile:
 def _describe_codecs(profile: Profile, info: VariantProfile) -> dict[str, CodecProfile]:
     no_time: dict[str, tuple[float, ...]] = dict.fromkeys(TIERS, (0.0,) * len(info.cut_bytes))
     camera = CodecProfile(
-        cut_bytes=(round(VIDEO_BYTES), *info.cut_bytes[1:]),
+        cut_bytes=(round(OFFERED_BYTES), *info.cut_bytes[1:]),
         encode_s=no_time,
         decode_s=no_time,
         correct={},

@@ -413,7 +413,7 @@ class Encoder:
 
         # For the state.
         self._state_matrix = _build_state_matrix(cost_model)
-        is_usual = ~cost_model.is_video.take(cost_model.exit_path_decision)
+        is_usual = ~cost_model.needs_offer.take(cost_model.exit_path_decision)
         self._mean_bytes = float(np.mean(np.compress(is_usual, cost_model.uplink_bytes)))
         mean_device_s = float(np.mean(np.compress(is_usual, cost_model.device_s)))
         self._mean_joules = cost_model.compute_power.compute_above_idle_joules(mean_device_s)
@@ -528,7 +528,7 @@ class Encoder:
         Args:
             candidates: The candidates' features, [F, K, N].
             allowed: Whether each candidate is allowed, [K, N].
-            offered: Whether it exists for the request, which a video codec may not.
+            offered: Whether it exists for the request, which one with an offered codec may not.
             state: The state's features, [S, N]. Its fields _SUMMARY are overwritten.
         """
         values = candidates.take(_SUMMARISED, axis=0)

@@ -21,7 +21,7 @@ from drlctl.runtime.core.latency import (
     compute_window_share,
     estimate_done_s,
 )
-from drlctl.runtime.core.node_spec import CLOUD, EDGE, NodeSpec
+from drlctl.runtime.core.node_spec import CLOUD, DEVICE, EDGE, NodeSpec
 from drlctl.runtime.core.peers import link_estimate
 from drlctl.runtime.core.peers.connection import Connection
 from drlctl.runtime.core.peers.table import Peer
@@ -31,6 +31,7 @@ from drlctl.runtime.core.request import Attempt
 from drlctl.runtime.core.video.sender import forecast
 from drlctl.runtime.messages import TIERS, LinkView
 from drlctl.runtime.transport.codecs import is_for_video
+from drlctl.runtime.transport.codecs.compact import COMPACT
 from drlctl.runtime.transport.frames import HEADER_BYTES, BytesOf
 from drlctl.runtime.transport.link_rates import FLOOR_BYTES_PER_S
 
@@ -114,6 +115,7 @@ class Estimator:
 
     def configure(self, spec: NodeSpec) -> None:
         """Use these settings from now on."""
+        self.sizes.compact.slowdown = spec.slowdown
         self._slowdowns = dict(zip(TIERS[self._tier + 1 :], spec.upstream_slowdowns, strict=False))
         self._device_slowdown = spec.slowdown / spec.time_factor
         """On a device, the emulated slowdown of its tier, which its neighbours have too."""
@@ -133,6 +135,10 @@ class Estimator:
         ready_s = estimate.local_s = estimate.least_s = 0.0
         if attempt.plan.has_stages[self._tier]:
             ready_s = self._estimate_own_stages_s(attempt, ahead, at_s)
+        elif self._tier == DEVICE and attempt.plan.decision.codec == COMPACT:
+            encode_s = self.sizes.compact.forecast(attempt.request).encode_s
+            ready_s = self._estimate_own_stages_s(attempt, ahead, at_s) + encode_s
+            estimate.local_s += encode_s
         estimate.expected_at_s = at_s + ready_s
 
         if peer is not None and attempt.plan.top != self._tier:

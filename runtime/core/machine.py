@@ -438,6 +438,7 @@ class NodeMachine:
             time_factor=self.spec.time_factor,
             is_sick=True if self.is_sick else UNSET,
             has_video=True if self.spec.has_video else UNSET,
+            has_compact=True if self.spec.has_compact else UNSET,
         )
 
     def make_receipt(self, peer: bytes, member: str, at_s: float) -> Receipt | None:

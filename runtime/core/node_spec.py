@@ -63,6 +63,8 @@ class NodeSpec(msgspec.Struct, frozen=True, kw_only=True):
     """The emulated slowdowns of the usual machines of the upstream tiers, nearest first."""
     has_video: bool = False
     """Whether its workers have the video codecs."""
+    has_compact: bool = False
+    """Whether they have the codec `compact`, which needs real tensors."""
     instance: str = ""
     """Random digits that distinguish this process from all others; if empty, `name` is used."""
 

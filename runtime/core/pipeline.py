@@ -21,6 +21,7 @@ from msgspec.structs import replace
 
 from drlctl.runtime.artifacts.manifest import Manifest
 from drlctl.runtime.core.admission import ROUNDING_S, refuse_if_late
+from drlctl.runtime.core.compact_inputs import has_compact
 from drlctl.runtime.core.estimator import Estimator
 from drlctl.runtime.core.events import (
     Coded,
@@ -53,6 +54,7 @@ from drlctl.runtime.messages import ANSWERED, TIERS, Decision, Failure, Result, 
 from drlctl.runtime.messages.health import MAX_ERROR_CHARS
 from drlctl.runtime.messages.video import VideoFault
 from drlctl.runtime.transport.codecs import PACKED, is_for_images, is_for_video
+from drlctl.runtime.transport.codecs.compact import COMPACT
 from drlctl.runtime.transport.codecs.payload import IDENTITY, NO_PAYLOAD, Payload
 from drlctl.runtime.transport.codecs.video import CAMERA
 from drlctl.runtime.transport.frames import HEADER_BYTES, BytesOf, count_frame_bytes
@@ -286,6 +288,9 @@ class Pipeline:
         attempt.queued_at_s = at_s
         if peer is not None and attempt.plan.top > self._tier:
             peer.attempts[request.request_id] = attempt  # it takes its credit now
+            if self._tier == DEVICE and _is_unreadable(attempt, peer.connection):
+                attempt.plan = request.hosted.plan(replace(attempt.plan.decision, codec=IDENTITY))
+                self.estimator.update(attempt, peer, at_s)
 
         is_video = self._tier == DEVICE and is_for_video(attempt.plan.decision.codec)
         if not is_video and needs_worker(attempt, self._tier):
@@ -327,6 +332,8 @@ class Pipeline:
             elif row.exit is not None:
                 self.end(attempt, Response(row.payload, row.exit), at_s)
             else:
+                if row.payload.codec == COMPACT and attempt.plan.decision.cuts[self._tier] == 0:
+                    self.estimator.sizes.compact.record(attempt.request, row.payload, at_s)
                 self._release(attempt)  # its route may have another server by now
                 self._send(attempt, self._peers.find(attempt.route), row.payload, at_s)
 
@@ -456,6 +463,9 @@ class Pipeline:
         """Why an attempt may not go to a server that takes work; None if it may."""
         if not self.may_send(attempt):
             return Failed("overload", "the owner's limits were tightened while the request waited")
+        if _is_unreadable(attempt, up):
+            top = TIERS[attempt.plan.top]
+            return Failed("peer_lost", f"the {top} runs a drlctl without the codec {COMPACT}")
 
         model = attempt.request.hosted.manifest.model
         version = attempt.request.hosted.version
@@ -561,6 +571,11 @@ class Pipeline:
         return None
 
 
+def _is_unreadable(attempt: Attempt, up: Connection) -> bool:
+    """Whether an attempt has the codec `compact`, and a server on its way lacks that."""
+    return attempt.plan.decision.codec == COMPACT and not has_compact(up, attempt.plan.top)
+
+
 def needs_worker(attempt: Attempt, tier: int) -> bool:
     """Whether a tier computes stages of an attempt, or has to encode its input."""
     if attempt.plan.has_stages[tier]:
@@ -578,5 +593,5 @@ def is_encoded(payload: Payload, decision: Decision, manifest: Manifest) -> bool
     return (
         payload.codec == IDENTITY
         and manifest.is_file(payload.specs)
-        and not is_for_images(decision.codec)
+        and not (is_for_images(decision.codec) or decision.codec == COMPACT)
     )

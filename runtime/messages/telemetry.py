@@ -25,7 +25,7 @@ from drlctl.runtime.messages.common import (
     Tier,
     Version,
 )
-from drlctl.runtime.messages.video import VideoOffer
+from drlctl.runtime.messages.offers import CodecOffer
 
 MAX_MEASURED_VARIANTS = 16
 NO_CONTENTION = NO_PRICES = (0.0, 0.0, 0.0)
@@ -208,6 +208,8 @@ class NodeTelemetry(msgspec.Struct, frozen=True, kw_only=True):
     """
     has_video: bool | msgspec.UnsetType = msgspec.UNSET
     """Whether it has the video codecs, which need PyAV."""
+    has_compact: bool | msgspec.UnsetType = msgspec.UNSET
+    """Whether it reads the codec `compact`. Older and simulated nodes do not."""
 
     def get_capacity(self, version: str) -> CapacityReport:
         """The node's capacity for a version of a model."""
@@ -475,10 +477,10 @@ class Observation(Tagged, kw_only=True):
     """
     pressure: Fraction = 0.0
     """The highest `CapacityReport.pressure` of the route's servers, on a site that may degrade."""
-    video: tuple[VideoOffer, ...] = ()
-    """The video codecs that a decision may use, if the input is a frame of a stream."""
+    offers: tuple[CodecOffer, ...] = ()
+    """The codecs that a decision may use for this input: `compact`, and those for video."""
     frame_gap_s: NotNegative = 0.0
-    """With such codecs, the usual time between the device's requests; else 0.
+    """With video codecs, the usual time between the device's requests; else 0.
 
     For a recording, it is that at the speed at which the recording was filmed.
     """

@@ -6,7 +6,7 @@ from typing import Annotated, Literal
 
 import msgspec
 
-from drlctl.runtime.messages.common import Count, Name, NotNegative, Tier
+from drlctl.runtime.messages.common import Count
 
 MAX_PACKETS = 1024
 MAX_PACKET_BYTES = 16 << 20
@@ -96,14 +96,3 @@ VideoFault = Literal["", "gap", "unusable"]
 A key frame closes a gap. It does not help with packets that are unusable, for example because they
 give other pixels there.
 """
-
-
-class VideoOffer(msgspec.Struct, frozen=True, array_like=True):
-    """A video codec with which a frame can go to one server now."""
-
-    codec: Name
-    tier: Tier
-    num_bytes: NotNegative
-    """The size of the message. The frames that profit from a key frame share its bytes."""
-    coding_s: NotNegative = 0.0
-    """The time for encoding and decoding."""

@@ -76,6 +76,8 @@ class NodeDependencies(msgspec.Struct, frozen=True, kw_only=True):
     """
     has_video: bool = False
     """Whether the workers have the video codecs."""
+    has_compact: bool = False
+    """Whether they have the codec `compact`, which needs real tensors."""
     bytes_of: BytesOf = count_sealed_bytes
     """Tells the size of a message on the wire."""
     read: ReadPrediction = read_prediction
@@ -243,6 +245,7 @@ def _build_spec(
         fixed_fractions=dependencies.fixed_fractions,
         upstream_slowdowns=upstream_slowdowns,
         has_video=dependencies.has_video,
+        has_compact=dependencies.has_compact,
         instance=secrets.token_hex(8),
     )
 

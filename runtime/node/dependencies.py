@@ -90,6 +90,7 @@ def build_dependencies(
         read_invitation=partial(read_invitation, _open_keyring(config)),
         processor=describe_processor(),
         has_video=is_installed("video"),
+        has_compact=True,
         host_cores=count_usable_cores(),
         free_bytes=read_free_memory_bytes(),
     )

@@ -28,7 +28,7 @@ from drlctl.runtime.transport.codecs.raw import (
 
 DTYPES = get_args(DType)
 SHAPES = [(), (0,), (1,), (7,), (0, 3), (1, 16, 9, 9), (3, 1, 257), (1, 64, 64, 64)]
-LOSSY = sorted({name.partition("+")[0] for name in CODECS} - {"identity"})
+LOSSY = sorted({name.partition("+")[0] for name in CODECS} - {"compact", "identity"})
 LOSSLESS = sorted(filter(is_lossless, CODECS))
 FLOATS = ("float16", "float32")
 
@@ -85,7 +85,7 @@ def test_the_registry_is_sorted_and_has_identity() -> None:
 def test_an_unknown_codec_is_refused_by_name() -> None:
     """The error for an unknown name lists all codecs."""
     with pytest.raises(
-        InvalidDecision, match=r"unknown codec 'zip'; there is fp16, .*identity\+zstd"
+        InvalidDecision, match=r"unknown codec 'zip'; there is compact, fp16, .*identity\+zstd"
     ):
         find_codec("zip")
 

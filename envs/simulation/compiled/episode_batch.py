@@ -20,7 +20,7 @@ from functools import partial
 import numpy as np
 
 from drlctl.envs.objective import OwnPrice, price_terms, sum_terms
-from drlctl.envs.observation_batch import RawState
+from drlctl.envs.observation_batch import OFFER_ROW, RawState
 from drlctl.envs.simulation.compiled import loop
 from drlctl.envs.simulation.compiled.compiler import compile_loop
 from drlctl.envs.simulation.compiled.episodes import Pool
@@ -204,7 +204,8 @@ class EpisodeBatch:
             raw.reserve = rows[RESERVE:VIDEO]
         if setup.constants.key_every:
             offered_bytes = rows[VIDEO:OF_JOB]
-            raw.video = np.stack([offered_bytes, np.zeros_like(offered_bytes)])
+            raw.offers = np.zeros((3, len(OFFER_ROW), len(raw)))
+            raw.offers[0, : len(offered_bytes)] = offered_bytes
             raw.frame_gap_s = raw.mean_gap_s * offered_bytes.any(axis=0)
         if not setup.profile.has_cloud:
             _hide_cloud(raw)

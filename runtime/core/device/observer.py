@@ -113,7 +113,10 @@ class Observer:
             num_others -= 1
 
         frame_gap_s = trends.gap_s * request.video.stream.speed if request.video else 0.0
-        offers = list_offers(request, node.peers.find(address), uplink, frame_gap_s, at_s)
+        peer = node.peers.find(address)
+        offers = for_video = list_offers(request, peer, uplink, frame_gap_s, at_s)
+        if peer is not None:
+            offers += node.pipeline.estimator.sizes.compact.list_offers(request, peer.connection)
         manifest = request.hosted.manifest
         has_tensor = (manifest.images or request.payload.codec == PACKED) and not request.is_file
         return address, Observation(
@@ -143,8 +146,8 @@ class Observer:
             waited_s=request.submit.waited_s + max(0.0, at_s - request.arrived_at_s),
             max_loss=max_loss,
             pressure=self._find_pressure(request, address),
-            video=offers,
-            frame_gap_s=frame_gap_s if offers else 0.0,
+            offers=offers,
+            frame_gap_s=frame_gap_s if for_video else 0.0,
             reserve_s=0.0 if request.claim is None else request.claim.reserve_s,
             spare_s=0.0 if request.claim is None else self._net.find_spare_s(request, at_s),
             is_late=request.is_late,

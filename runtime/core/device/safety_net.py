@@ -165,7 +165,7 @@ class SafetyNet:
 
     def _watch(self, claim: Claim, offload: Attempt, at_s: float) -> None:
         expected_at_s = offload.estimate.expected_at_s
-        if not offload.plan.has_stages[DEVICE]:
+        if not (offload.plan.has_stages[DEVICE] or offload.estimate.local_s):
             expected_at_s += self._encodings_s.get(_name_encoding(offload), 0.0)
         agreement = self._backups.rate(offload)
         reserve.watch_offload(claim, expected_at_s, agreement, at_s)

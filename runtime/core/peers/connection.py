@@ -26,6 +26,7 @@ import numpy as np
 from msgspec.structs import replace
 
 from drlctl.runtime.core.events import ConnectionChanged, Note, Send
+from drlctl.runtime.core.node_spec import CLOUD, EDGE
 from drlctl.runtime.core.peers import contention, heartbeat, link_estimate
 from drlctl.runtime.core.peers.heartbeat import Heartbeat
 from drlctl.runtime.core.peers.link_estimate import PROBE_BYTES, LinkEstimate, Transfer
@@ -559,6 +560,14 @@ class Connection:
         if node.tier == self.last_telemetry[0].tier:
             return self.reported_at_s
         return self.pong_at_s - node.age_s
+
+    @property
+    def seen_tiers(self) -> dict[Tier, int]:
+        """The index of the tier that policies see under each name.
+
+        On the direct route, they see the cloud in the place of the edge.
+        """
+        return {"edge": CLOUD} if self.leads_to_cloud else {"edge": EDGE, "cloud": CLOUD}
 
     def find_other_version(
         self, model: str, version: str, *, with_cloud: bool

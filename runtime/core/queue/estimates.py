@@ -8,12 +8,14 @@ from __future__ import annotations
 import numpy as np
 
 from drlctl.runtime.artifacts.manifest import Manifest
-from drlctl.runtime.core.node_spec import Plan
+from drlctl.runtime.core.compact_inputs import CompactForecasts
+from drlctl.runtime.core.node_spec import DEVICE, Plan
 from drlctl.runtime.core.request import Request
 from drlctl.runtime.inference.predictions import omit_outputs
 from drlctl.runtime.messages import Decision, Result, Span, Speed
 from drlctl.runtime.messages.common import OmittedOutputs, WantsObjects
 from drlctl.runtime.transport.codecs import PACKED, find_codec, is_for_images, is_for_video
+from drlctl.runtime.transport.codecs.compact import COMPACT
 from drlctl.runtime.transport.codecs.payload import IDENTITY, pack
 from drlctl.runtime.transport.codecs.video import CAMERA
 from drlctl.runtime.transport.frames import HEADER_BYTES, BytesOf, count_sealed_bytes
@@ -50,6 +52,8 @@ def estimate_work(request: Request, plan: Plan, tier: int, speed: Speed) -> tupl
     images = request.hosted.manifest.images
     if images is None or not request.is_file or any(plan.has_stages[:tier]):
         return stages_s, 0.0
+    if tier > DEVICE and plan.decision.codec == COMPACT:
+        return stages_s, 0.0
     decoding_s = images.estimate_reference_s(request.input_bytes)
     return stages_s, decoding_s * speed.decoding / full_slowdown
 
@@ -75,6 +79,7 @@ class PayloadSizes:
     """The expected sizes of Work and Result messages."""
 
     def __init__(self, bytes_of: BytesOf = count_sealed_bytes) -> None:
+        self.compact = CompactForecasts()
         self._bytes_of = bytes_of
         self._known: dict[tuple[str, str, int, str], float] = {}
         """(model version, variant, partition point, codec) -> tensor bytes for a typical input."""
@@ -93,6 +98,8 @@ class PayloadSizes:
             return round(usual_bytes) + HEADER_BYTES
         if cut == 0 and _is_sent_unchanged(request, decision.codec):
             return request.input_bytes + HEADER_BYTES
+        if cut == 0 and decision.codec == COMPACT:
+            return self.compact.forecast(request).num_bytes + HEADER_BYTES
 
         key = (request.hosted.key, decision.variant, cut, decision.codec)
         if key not in self._known:
@@ -140,6 +147,8 @@ def _is_sent_unchanged(request: Request, codec: str) -> bool:
     """Whether a request's input is sent as it has arrived, without being encoded again."""
     if is_for_video(codec):  # an edge passes packets on, and an input outside a stream has none
         return True
+    if codec == COMPACT:
+        return request.payload.codec == COMPACT
     # An image file is encoded again only by a codec for images.
     if request.is_file and (codec == IDENTITY or not is_for_images(codec)):
         return True

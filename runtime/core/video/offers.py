@@ -4,19 +4,18 @@ from __future__ import annotations
 
 import itertools
 
-from drlctl.runtime.core.node_spec import CLOUD, EDGE
 from drlctl.runtime.core.packet_sizes import share_start
 from drlctl.runtime.core.peers.table import Peer
 from drlctl.runtime.core.request import Request
 from drlctl.runtime.core.video.sender import forecast
-from drlctl.runtime.messages import LinkView, Tier
-from drlctl.runtime.messages.video import VideoOffer
+from drlctl.runtime.messages import LinkView
+from drlctl.runtime.messages.offers import CodecOffer
 from drlctl.runtime.transport.codecs.video import VIDEO_CODECS
 
 
 def list_offers(
     request: Request, peer: Peer | None, uplink: LinkView, frame_gap_s: float, at_s: float
-) -> tuple[VideoOffer, ...]:
+) -> tuple[CodecOffer, ...]:
     """The codecs that can take a frame to the servers of a route, in fewer bytes than its pixels.
 
     `frame_gap_s` is that of the observation.
@@ -24,17 +23,12 @@ def list_offers(
     if request.video is None or peer is None:
         return ()
 
-    # On the direct route, policies see the cloud in the place of the edge.
-    tiers: dict[Tier, int] = {"edge": EDGE, "cloud": CLOUD}
-    if peer.connection.leads_to_cloud:
-        tiers = {"edge": CLOUD}
-
     left_s = request.due_at_s - at_s - 2 * uplink.delay_s
     sendable_bytes = left_s * uplink.rate_bytes_per_s - uplink.outstanding_bytes
     sustainable_bytes = frame_gap_s * uplink.rate_bytes_per_s
     in_use = request.video.stream.destination
     offers = []
-    for (seen, tier), codec in itertools.product(tiers.items(), VIDEO_CODECS):
+    for (seen, tier), codec in itertools.product(peer.connection.seen_tiers.items(), VIDEO_CODECS):
         found = forecast(request, codec, peer, tier, at_s)
         if found is None:
             continue
@@ -48,5 +42,5 @@ def list_offers(
             sustainable_bytes,
         )
         if num_bytes < request.input_bytes:
-            offers.append(VideoOffer(codec, seen, num_bytes, found.coding_s))
+            offers.append(CodecOffer(codec, seen, num_bytes, found.coding_s))
     return tuple(offers)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from drlctl.runtime.errors import InvalidDecision, describe_unknown_name
+from drlctl.runtime.transport.codecs.compact import COMPACT, Compact
 from drlctl.runtime.transport.codecs.fp16 import Half
 from drlctl.runtime.transport.codecs.identity import IdentityCodec
 from drlctl.runtime.transport.codecs.image import find_image_codec
@@ -13,11 +14,20 @@ from drlctl.runtime.transport.codecs.palette import Palette
 from drlctl.runtime.transport.codecs.topk import TopKCodec
 from drlctl.runtime.transport.codecs.video import CAMERA, QUANTISERS, VIDEO_CODECS, VideoCodec
 
-__all__ = ["CODECS", "PACKED", "find_codec", "is_for_images", "is_for_video", "is_lossless"]
+__all__ = [
+    "CODECS",
+    "PACKED",
+    "find_codec",
+    "is_for_images",
+    "is_for_video",
+    "is_lossless",
+    "is_offered",
+]
 
 PACKED = "identity+zstd"
 """The codec in which a client may send its tensors. They stay packed until a worker needs them."""
 CODECS: dict[str, Codec] = {
+    COMPACT: CompressedCodec(Compact(), Zstd()),
     "fp16": Half(),
     "fp16+lz4": CompressedCodec(Half(), Lz4()),
     "fp16+zstd": CompressedCodec(Half(), Zstd()),
@@ -45,7 +55,7 @@ int8, which is more accurate.
 
 def is_lossless(name: str) -> bool:
     """Whether decoded tensors always equal the original ones."""
-    return name.partition("+")[0] == "identity" or name == CAMERA
+    return name.partition("+")[0] in ("identity", CAMERA, COMPACT)
 
 
 def is_for_images(name: str) -> bool:
@@ -56,6 +66,11 @@ def is_for_images(name: str) -> bool:
 def is_for_video(name: str) -> bool:
     """Whether the codec sends the frames of a stream as the packets of a video."""
     return name in VIDEO_CODECS
+
+
+def is_offered(name: str) -> bool:
+    """Whether a decision may use the codec only if the request's observation offers it."""
+    return name == COMPACT or name in VIDEO_CODECS
 
 
 def find_codec(name: str) -> Codec:

@@ -37,36 +37,17 @@ class Palette(IdentityCodec):
 
     def encode(self, tensor: np.ndarray) -> EncodedTensor:
         """The palettes and indices, or else the raw tensor."""
-        parts = []
-        for channel in _list_channels(tensor):
-            with np.errstate(all="ignore"):
-                indices = (channel.view(np.float32) * LEVELS).astype(np.uint8, order="C")
-            if np.array_equal((indices / np.float32(LEVELS)).view(np.uint32), channel):
-                parts += [UNIT_PALETTE.data, indices.data]
-                continue
-
-            keys = (channel >> (32 - KEY_BITS)).astype(np.intp)
-            table = np.zeros(1 << KEY_BITS, np.uint32)
-            table[keys] = channel
-            palette = np.resize(np.append(table[table > 0], np.uint32(0)), NUM_COLOURS)
-            table[palette >> (32 - KEY_BITS)] = range(NUM_COLOURS)
-            indices = table.astype(np.uint8).take(keys)
-
-            # It has too many values, or two with the same key.
-            if (palette.take(indices) != channel).any():
-                return encode_as_is(tensor)
-            parts += [palette.data, indices.data]
-
-        return (
-            EncodedTensor(header=INDEXED, frame=b"".join(parts)) if parts else encode_as_is(tensor)
-        )
+        parts = [each.data for pair in find_palettes(tensor) for each in pair]
+        if not parts:
+            return encode_as_is(tensor)
+        return EncodedTensor(header=INDEXED, frame=b"".join(parts))
 
     def decode(self, header: TensorHeader, frame: Frame, spec: TensorSpec) -> np.ndarray:
         """Look the indices up."""
         if header != INDEXED:
             return super().decode(header, frame, spec)
         tensor = np.empty(spec.shape, spec.dtype)
-        channels = _list_channels(tensor)
+        channels = list_channels(tensor)
         if not channels or len(frame) != len(channels) * PALETTE_BYTES + tensor.size:
             raise MalformedMessage(
                 f"{len(frame)} bytes are not the palettes and indices of"
@@ -82,7 +63,31 @@ class Palette(IdentityCodec):
         return tensor
 
 
-def _list_channels(tensor: np.ndarray) -> list[np.ndarray]:
+def find_palettes(tensor: np.ndarray) -> list[tuple[np.ndarray, np.ndarray]]:
+    """Each channel's 256 values and its indices into them; none unless it is an 8-bit image."""
+    found: list[tuple[np.ndarray, np.ndarray]] = []
+    for channel in list_channels(tensor):
+        with np.errstate(all="ignore"):
+            indices = (channel.view(np.float32) * LEVELS).astype(np.uint8, order="C")
+        if np.array_equal((indices / np.float32(LEVELS)).view(np.uint32), channel):
+            found.append((UNIT_PALETTE, indices))
+            continue
+
+        keys = (channel >> (32 - KEY_BITS)).astype(np.intp)
+        table = np.zeros(1 << KEY_BITS, np.uint32)
+        table[keys] = channel
+        palette = np.resize(np.append(table[table > 0], np.uint32(0)), NUM_COLOURS)
+        table[palette >> (32 - KEY_BITS)] = range(NUM_COLOURS)
+        indices = table.astype(np.uint8).take(keys)
+
+        # It has too many values, or two with the same key.
+        if (palette.take(indices) != channel).any():
+            return []
+        found.append((palette, indices))
+    return found
+
+
+def list_channels(tensor: np.ndarray) -> list[np.ndarray]:
     """Views of the bits of each channel.
 
     There are none unless the tensor is a float32 image that is larger than its palettes.

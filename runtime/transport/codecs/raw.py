@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Iterable
-from typing import TYPE_CHECKING, Annotated, Any, get_args
+from typing import TYPE_CHECKING, Annotated, Any, Literal, get_args
 
 import msgspec
 import numpy as np
@@ -110,7 +110,20 @@ class Encoded(msgspec.Struct, frozen=True, kw_only=True, tag=True, array_like=Tr
     """The frame is an image in its codec's format."""
 
 
-Parameters = AsIs | Affine | Encoded | Packets | Sparse
+Form = Literal["integers", "palette", "pcm", "table"]
+MAX_DIFFERENCES = 4
+
+
+class Differences(msgspec.Struct, frozen=True, kw_only=True, tag=True, array_like=True):
+    """The frame has a table of `num_values` floats, and differences of integers (compact.py)."""
+
+    form: Form
+    axes: Annotated[tuple[Count, ...], msgspec.Meta(max_length=MAX_DIFFERENCES)]
+    """The axes along which the differences were taken."""
+    num_values: Count
+
+
+Parameters = AsIs | Affine | Differences | Encoded | Packets | Sparse
 
 
 class TensorHeader(msgspec.Struct, frozen=True, kw_only=True, array_like=True):

@@ -12,16 +12,18 @@ from drlctl.agents.learned.bundle import Provenance
 from drlctl.agents.learned.policy import BundlePolicy
 from drlctl.envs.cost.action_set import build_action_set_costs, sample_states
 from drlctl.envs.cost.model import CostModel, build_cost_model, list_allowed_decisions
+from drlctl.envs.cost.offers import add_offered_actions, list_offered_codecs
 from drlctl.envs.cost.predictor import Predictor
-from drlctl.envs.cost.video import add_video_actions
 from drlctl.envs.features.encoder import Encoder
 from drlctl.envs.lossy import LossyConfig
 from drlctl.envs.scenario import Scenario
 from drlctl.envs.simulation.compiled.simulator import VectorSim
 from drlctl.runtime.core.topology import LinkConfig
 from drlctl.runtime.messages import Observation
-from drlctl.runtime.messages.video import VideoOffer
+from drlctl.runtime.messages.offers import CodecOffer
+from drlctl.runtime.transport.codecs.video import VIDEO_CODECS
 from drlctl.runtime.transport.link_rates import ConstantRate
+from tests.support.core.video_site import make_image_manifest
 from tests.support.envs.compiled import changed
 from tests.support.envs.profiles import (
     make_observation,
@@ -48,7 +50,7 @@ def released() -> CostModel:
 @pytest.fixture(scope="module")
 def extended(released: CostModel) -> CostModel:
     """With the video codecs, as a device has it."""
-    return add_video_actions(released, PROFILE, SCENARIO.allowance)
+    return add_offered_actions(released, PROFILE, VIDEO_CODECS, SCENARIO.allowance)
 
 
 def observe_frame(bytes_per_s: float = 1e6, frame_gap_s: float = 0.1) -> Observation:
@@ -59,7 +61,7 @@ def observe_frame(bytes_per_s: float = 1e6, frame_gap_s: float = 0.1) -> Observa
         frame_gap_s=frame_gap_s,
         nodes=(replace(idle.nodes[0], backlog_s=5.0), *idle.nodes[1:]),
         links=(replace(idle.links[0], rate_bytes_per_s=bytes_per_s), idle.links[1]),
-        video=tuple(VideoOffer(codec, "edge", size) for codec, size in OFFERED.items()),
+        offers=tuple(CodecOffer(codec, "edge", size) for codec, size in OFFERED.items()),
     )
 
 
@@ -78,10 +80,13 @@ def test_other_requests_have_the_features_that_they_had(
 
 
 def test_h264_needs_the_evidence_of_a_build(released: CostModel) -> None:
-    model = add_video_actions(released, replace(PROFILE, evidence={}))
+    codecs = list_offered_codecs(replace(make_image_manifest(), evidence={}))
+    model = add_offered_actions(released, PROFILE, codecs)
     assert [one.label() for one in model.decisions[released.num_decisions :]] == [
         "fp32 x2 d0-e0 camera",
+        "fp32 x2 d0-e0 compact",
         "fp32 x2 d0-e7 camera",
+        "fp32 x2 d0-e7 compact",
     ]
 
 
@@ -89,18 +94,18 @@ def test_h264_needs_the_evidence_of_a_build(released: CostModel) -> None:
 def test_packets_are_predicted_like_a_plain_input_of_their_size(
     tier: str, extended: CostModel
 ) -> None:
-    offer = VideoOffer("camera", tier, 30_160.0)
-    frame = replace(observe_frame(), tensor_bytes=30_000, arrival_rate_per_s=20.0, video=(offer,))
+    offer = CodecOffer("camera", tier, 30_160.0)
+    frame = replace(observe_frame(), tensor_bytes=30_000, arrival_rate_per_s=20.0, offers=(offer,))
     predicted = Predictor(extended).predict_one(frame)
 
-    (camera,) = np.flatnonzero(predicted.allowed & extended.is_video)
+    (camera,) = np.flatnonzero(predicted.allowed & extended.needs_offer)
     plain = extended.find(replace(extended.decisions[camera], codec="identity"))
     assert extended.decisions[camera].cuts == {"edge": (0, 7), "cloud": (0, 0)}[tier]
     for name in ("latency_s", "sending_s", "wan_s", "imposed_s", "energy_joules", "cost"):
         values = getattr(predicted, name)
         assert values[camera] == pytest.approx(values[plain], rel=1e-6), name
 
-    slow = replace(frame, video=(replace(offer, coding_s=0.02),))
+    slow = replace(frame, offers=(replace(offer, coding_s=0.02),))
     latency_s = Predictor(extended).predict_one(slow).latency_s[camera]
     assert latency_s == pytest.approx(predicted.latency_s[camera] + 0.02)
 

@@ -41,7 +41,7 @@ def frames(tmp_path_factory: pytest.TempPathFactory) -> list[VideoFrame]:
 
 
 def use_camera_if_offered(observation: Observation) -> Decision:
-    return CAMERA if any(offer.codec == "camera" for offer in observation.video) else ON_EDGE
+    return CAMERA if any(offer.codec == "camera" for offer in observation.offers) else ON_EDGE
 
 
 def list_codecs(site: VideoSite) -> list[str]:
@@ -211,7 +211,7 @@ def test_an_edge_without_pyav_passes_packets_on_to_its_cloud(
 
     assert list_codecs(site) == [decision.codec] * 6
     assert site.find_largest_error() <= LOSS[decision]
-    assert {offer.tier for offer in site.seen[-1].video} == {"cloud"}
+    assert {offer.tier for offer in site.seen[-1].offers} == {"cloud"}
     assert site.finish()[-1].link_bytes[1] < site.inputs[0].nbytes / 4
 
 
@@ -223,7 +223,7 @@ def test_servers_without_pyav_get_plain_inputs(
     site.play(frames[:2])
 
     assert list_codecs(site) == ["identity"] * 2
-    assert not site.seen[-1].video
+    assert not site.seen[-1].offers
 
 
 def test_a_new_resolution_begins_a_new_chain(tmp_path: Path) -> None:
@@ -388,7 +388,9 @@ def test_offers_follow_the_last_packets(frames: list[VideoFrame]) -> None:
     site = VideoSite(H264)
     site.play(frames[:20])
 
-    (offer,) = [one for one in site.seen[-1].video if (one.codec, one.tier) == (H264.codec, "edge")]
+    (offer,) = [
+        one for one in site.seen[-1].offers if (one.codec, one.tier) == (H264.codec, "edge")
+    ]
     assert offer.num_bytes == pytest.approx(site.finish()[-1].link_bytes[0], rel=0.4)
 
 

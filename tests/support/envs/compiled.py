@@ -131,8 +131,8 @@ def run_episode(sim: VectorSim, actions: np.ndarray) -> EpisodeResult:
             episode.reserve[index] = raw.reserve
         if raw.job is not None:
             episode.job[index] = raw.job
-        if raw.video is not None:
-            episode.video[index] = raw.video[0]
+        if raw.offers is not None:
+            episode.video[index] = raw.offers[0, : len(VIDEO_ROW)]
         step = sim.step(actions[sim.request_ids, np.arange(num_envs)])
         raw, ended = step.raw, step.ended
         episode.loss_drop[:] += step.loss_drop

@@ -19,7 +19,7 @@ from drlctl.envs.cost.training_job import TrainingJob
 from drlctl.envs.lossy import LossyConfig
 from drlctl.envs.make import resolve
 from drlctl.envs.objective import compute_cost
-from drlctl.envs.observation_batch import RAW_FIELDS, ROW, RawState
+from drlctl.envs.observation_batch import RAW_FIELDS, ROW, VIDEO_ROW, RawState
 from drlctl.envs.scenario import Scenario, Techniques, load_scenario
 from drlctl.envs.simulation.compiled.simulator import VectorSim
 from drlctl.envs.simulation.event_driven.batch import EventSim
@@ -103,8 +103,8 @@ def check(scenario: Scenario, profile: Profile, decisions: Sequence[Decision]) -
         check_observed(compiled.observed[begun, :, env], by_nodes.matrix.T[begun], trends)
         reserve = 0.0 if by_nodes.reserve is None else by_nodes.reserve.T
         np.testing.assert_allclose(compiled.reserve[:, :, env], reserve, rtol=0, atol=1e-4)
-        if by_nodes.video is not None:
-            offered_bytes = by_nodes.video[0].T[begun]
+        if by_nodes.offers is not None:
+            offered_bytes = by_nodes.offers[0, : len(VIDEO_ROW)].T[begun]
             assert np.isclose(compiled.video[begun, :, env], offered_bytes, rtol=1e-3).mean() > 0.98
         if job is not None and by_nodes.job is not None:
             np.testing.assert_allclose(compiled.job[:, :, env], by_nodes.job.T, rtol=0, atol=1e-6)
