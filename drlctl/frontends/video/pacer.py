@@ -16,6 +16,7 @@ import math
 from collections import deque
 
 from drlctl.runtime.messages import ANSWERED, Outcome
+from drlctl.runtime.transport.codecs.video import CAMERA
 
 MAX_IN_FLIGHT = 16
 """Enough for 30 frames a second over a round trip of half a second."""
@@ -174,8 +175,12 @@ class FramePacer:
         """The time in the queues of nodes and links.
 
         A link's queue is invisible. It is taken as the time beyond the fastest recent transfer,
-        which is scaled up if that was smaller.
+        which is scaled up if that was smaller. It does not count with `camera`, which sends the
+        packets of skipped frames too. Longer pauses would only make TCP start slowly for each one.
         """
+        if outcome.decision is not None and outcome.decision.codec == CAMERA:
+            return sum(outcome.breakdown.queue_s)
+
         size = outcome.link_bytes[0] + 1
         transfer_s = max(0.0, sum(outcome.breakdown.transfer_s))
         if transfer_s:

@@ -17,7 +17,7 @@ from msgspec.structs import replace
 
 from drlctl.frontends.video.pacer import FramePacer
 from drlctl.frontends.video.scheduler import MAX_AGE_S, FrameScheduler, FrameVerdict
-from drlctl.runtime.messages import Breakdown, Outcome
+from drlctl.runtime.messages import Breakdown, Decision, Outcome
 
 SLO_S = 0.3
 STILL = np.zeros((32, 32), np.float32)
@@ -145,6 +145,23 @@ def test_a_short_wait_behind_each_key_frame_drops_no_frame() -> None:
     for number in range(200):
         assert pacer.admit(number, number / 10)
         pacer.follow(number, waited if number % 20 == 19 else ON_TIME)
+
+
+@pytest.mark.parametrize(("codec", "slows_down"), [("camera", False), ("h264-30", True)])
+def test_slow_transfers_lower_the_rate_only_if_fewer_frames_are_fewer_bytes(
+    codec: str, *, slows_down: bool
+) -> None:
+    pacer = FramePacer()
+    decision = Decision(model="m", variant="fp32", exit=0, cuts=(0, 1), codec=codec)
+    for number, transfer_s in enumerate((0.3, 0.9)):
+        before_per_s = pacer.rate_per_s
+        assert pacer.admit(number, float(number))
+        breakdown = Breakdown(transfer_s=(transfer_s, 0.0))
+        pacer.follow(
+            number, replace(ON_TIME, latency_s=transfer_s, breakdown=breakdown, decision=decision)
+        )
+
+    assert (pacer.rate_per_s < before_per_s) == slows_down
 
 
 @pytest.mark.parametrize("slo_s", [0.3, 0.4, 2.0])
