@@ -33,6 +33,12 @@ DRAINED_S = 0.02
 
 The mean is then reset.
 """
+NUM_LONGER, SAME_SHARE = 3, 0.05
+"""The mean is also reset after this many pings in a row that are as far above it, and nearly equal.
+
+The route has then become longer, as after a handover. Until the mean follows, the extra delay
+counts as the sending time of each probe, and a fast link looks slow. Pings in a queue vary more.
+"""
 SHORTEST_S = 1e-5
 """Shorter times are clock noise."""
 
@@ -56,15 +62,27 @@ class RateFilter:
     deviation_s: float = 0.0
     """Mean absolute deviation of those round trips."""
     num_pings: int = 0
+    last_ping_s: float = 0.0
+    num_longer: int = 0
+    """The latest pings in a row that suggest a longer route."""
 
 
-def add_ping(rate: RateFilter, round_trip_s: float) -> None:
-    """Add the round trip of a ping that had the link to itself.
+def add_ping(rate: RateFilter, round_trip_s: float) -> bool:
+    """Add the round trip of a ping that had the link to itself. Returns whether the route is new.
 
     A high outlier is clipped, because it may be due to a lost packet.
     """
-    if 2 * round_trip_s + DRAINED_S < rate.round_trip_s:
-        rate.num_pings = 0
+    if round_trip_s <= 2 * rate.round_trip_s + DRAINED_S:
+        rate.num_longer = 0
+    elif abs(round_trip_s - rate.last_ping_s) < SAME_SHARE * round_trip_s:
+        rate.num_longer += 1
+    else:
+        rate.num_longer = 1
+    rate.last_ping_s = round_trip_s
+
+    is_new_route = rate.num_longer >= NUM_LONGER
+    if is_new_route or 2 * round_trip_s + DRAINED_S < rate.round_trip_s:
+        rate.num_pings = rate.num_longer = 0
         rate.deviation_s = 0.0
 
     rate.num_pings += 1
@@ -76,6 +94,7 @@ def add_ping(rate: RateFilter, round_trip_s: float) -> None:
         )
         rate.deviation_s += weight * (abs(error_s) - rate.deviation_s)
     rate.round_trip_s += weight * error_s
+    return is_new_route
 
 
 def estimate_noise_s(rate: RateFilter) -> float:

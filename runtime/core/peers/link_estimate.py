@@ -95,8 +95,8 @@ UNKNOWN_AGE_S = 1e3
 DELAY_MEMORY = 0.05
 """How fast the shortest round trip moves towards longer ones, per ping.
 
-It follows a route that has become longer within about 20 pings. Jitter and other senders' queues
-are briefer, so they hardly count as delay.
+It follows a route that has become a little longer within about 20 pings. Jitter and other senders'
+queues are briefer, so they hardly count as delay.
 """
 EMPTY_FACTOR = 1.25
 """A ping within this multiple of the shortest round trip has met no queue.
@@ -375,9 +375,8 @@ def on_abandon(link: LinkEstimate, response_s: float, at_s: float) -> None:
 def on_pong(link: LinkEstimate, round_trip_s: float, was_alone: bool) -> None:  # noqa: FBT001  # numba compiles it
     """A ping was answered. `was_alone`: whether no payload was on the link before it."""
     round_trip_s = max(round_trip_s, 0.0)
-    if was_alone:
-        add_ping(link.filter, round_trip_s)
-    if not link.has_pinged:
+    is_new_route = was_alone and add_ping(link.filter, round_trip_s)
+    if is_new_route or not link.has_pinged:
         link.has_pinged = True
         link.round_trip_s = round_trip_s
         link.delay_s = round_trip_s / 2

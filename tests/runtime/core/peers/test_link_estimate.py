@@ -313,3 +313,18 @@ def test_probes_grow_rare_if_a_token_bucket_lets_small_payloads_pass_at_once() -
     assert probes_s[1] < 0.5
     assert probes_s[-1] - probes_s[-2] > 5
     assert link.rate_bytes_per_s == pytest.approx(125_000)
+
+
+@pytest.mark.parametrize(
+    ("round_trips_s", "is_new_route"), [((0.3, 0.302, 0.299), True), ((0.1, 0.2, 0.3), False)]
+)
+def test_a_longer_route_is_followed_at_once_but_a_growing_queue_is_not(
+    round_trips_s: tuple[float, ...], *, is_new_route: bool
+) -> None:
+    link = LinkEstimate()
+    for round_trip_s in (0.01,) * 20 + round_trips_s:
+        on_pong(link, round_trip_s, was_alone=True)
+    on_ack(link, Transfer(5000, 0.0), 0.304)
+
+    assert (link.delay_s > 0.14) == is_new_route
+    assert (link.rate_bytes_per_s == pytest.approx(1e6)) == is_new_route
