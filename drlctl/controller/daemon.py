@@ -70,6 +70,7 @@ from drlctl.runtime.messages import (
 from drlctl.runtime.messages.health import Problem
 from drlctl.runtime.transport.codecs.raw import Frame
 from drlctl.runtime.transport.compatibility import NOTICE
+from drlctl.runtime.transport.compressed_reports import expand_requests
 from drlctl.runtime.transport.frames import to_frames, unseal
 from drlctl.runtime.transport.sockets import Context, Descriptor, Poller, Router, Waker, is_wildcard
 from drlctl.site.folder import get_measured_dir
@@ -379,8 +380,7 @@ class Daemon:
         if num_tensors:
             self._refuse_unexpected(router, peer, message, num_tensors)
         elif isinstance(message, DeviceReport):
-            is_large = num_bytes > MAX_KEPT_BYTES * (1 + len(message.ended))
-            self._read(sender, replace(message, origins=()) if is_large else message)
+            self._read(sender, message, num_bytes)
             self._answer_report(router, sender, message)
         elif isinstance(message, NodeReport):
             self._supervisor.read_node(sender, message, self._ticked_at_s)
@@ -440,11 +440,16 @@ class Daemon:
             rollout = Rollout(present=None if has_release else rollout.present)
         elif lost := self._registry.members.lost_limits:
             rollout = replace(rollout, limits=tighten_limits(rollout.limits, tuple(lost)))
-        self._send(router, connection, rollout)
+        self._send(router, connection, replace(rollout, reads_compressed=True))
 
-    def _read(self, sender: Sender, report: DeviceReport) -> None:
+    def _read(self, sender: Sender, report: DeviceReport, num_bytes: int) -> None:
         try:
+            report, expanded_bytes = expand_requests(report)
+            if num_bytes + expanded_bytes > MAX_KEPT_BYTES * (1 + len(report.ended)):
+                report = replace(report, origins=())
             self._supervisor.read(sender, report, self._ticked_at_s)
+        except MalformedMessage:
+            self.metrics.malformed.inc()
         except Exception:  # whatever a report causes, the controller goes on
             self.metrics.malformed.inc()
             log.exception(

@@ -279,6 +279,8 @@ class DeviceReport(Tagged, kw_only=True):
     """For the releases that last had requests. Unset outside a site, and up to version 0.4."""
     neighbours: RouteReports | msgspec.UnsetType = msgspec.UNSET
     """Unset unless the device shares with others."""
+    compressed: bytes | msgspec.UnsetType = msgspec.UNSET
+    """If set, it has `ended` and `origins` (runtime/transport/compressed_reports.py)."""
 
     @property
     def neighbour_names(self) -> frozenset[str]:

@@ -70,6 +70,8 @@ class Rollout(Tagged, kw_only=True, omit_defaults=True):
 
     Empty: the node keeps its limits.
     """
+    reads_compressed: bool = False
+    """Whether the controller reads `DeviceReport.compressed`."""
 
 
 class ReleaseView(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):

@@ -70,6 +70,7 @@ from drlctl.runtime.node.features.canary import Policies
 from drlctl.runtime.node.features.course import trace_course
 from drlctl.runtime.node.features.releases import Releases
 from drlctl.runtime.transport.codecs import is_for_video
+from drlctl.runtime.transport.compressed_reports import compress_requests
 
 REPORT_PERIOD_S, ROLLOUT_PERIOD_S = 2.0, 0.25
 """Time between two reports: usually, and during a rollout if requests have ended.
@@ -103,7 +104,7 @@ With the usual period,
 SLOW_BYTES_PER_S = 2.5e6
 """From this rate on, such a fleet needs only 2 % of its link for the usual period."""
 RECORD_BYTES = 1100
-"""The usual size of one request in a report."""
+"""The usual size of one request in a report, before compression."""
 REPLY_TIMEOUT_S = 0.9
 """The controller is away if it has not answered a report for this time."""
 ASK_SPEEDS_S = 20.0
@@ -162,10 +163,12 @@ class Outbox:
         It is inf if all are answered. It is -inf if the connection has ended, so that the
         controller is away.
         """
+        self._may_compress = False
 
-    def on_response(self) -> None:
+    def on_response(self, rollout: Rollout) -> None:
         """The controller has answered."""
         self._asked_at_s = math.inf
+        self._may_compress = rollout.reads_compressed
 
     def on_closed(self) -> None:
         """The connection has ended."""
@@ -194,9 +197,8 @@ class Outbox:
                     for one in held.origins
                 ]
             )
-            reports.append(
-                replace(report, ended=held.ended, origins=origins, num_omitted=held.num_omitted)
-            )
+            whole = replace(report, ended=held.ended, origins=origins, num_omitted=held.num_omitted)
+            reports.append(compress_requests(whole) if self._may_compress else whole)
         return reports or [replace(report, ended=(), origins=())]
 
 
@@ -379,8 +381,8 @@ class DeviceReports(Extension, RequestHook[DeviceRequest]):
         match event:
             case Tick():
                 return self._tick(event.at_s)
-            case Received(source="controller", message=Rollout(candidate=candidate)):
-                self.outbox.on_response()
+            case Received(source="controller", message=Rollout(candidate=candidate) as rollout):
+                self.outbox.on_response(rollout)
                 if self.outbox.held or candidate != self._candidate:
                     self.report_at(event.at_s + ROLLOUT_PERIOD_S)
                 self._candidate = candidate
