@@ -37,7 +37,7 @@ from drlctl.runtime.core.policy import RequestLimits
 from drlctl.runtime.inference.batch_cost import ON_ACCELERATOR, ON_CPU, measure_batches
 from drlctl.runtime.inference.batching import list_batch_sizes, pad_batch_size
 from drlctl.runtime.inference.speed import SpeedEstimate, Timing
-from drlctl.runtime.messages import ANSWERED, Outcome, Speed, Submit, TensorSpec, Tier
+from drlctl.runtime.messages import ANSWERED, Outcome, Rollout, Speed, Submit, TensorSpec, Tier
 from drlctl.runtime.node.build import NodeDependencies, build_machine
 from drlctl.runtime.node.config import NodeConfig
 from drlctl.runtime.node.features.audits import Auditor
@@ -331,7 +331,9 @@ class SiteNodes:
         num_bytes = send.num_bytes or count_sealed_bytes(send.message, send.payload)
         if send.target == "controller":
             outbox = self.hosts[sender].machine.node.get_feature(DeviceReports).outbox
-            self.physics.send(sender, "edge", num_bytes, outbox.on_response)
+            # Reports stay uncompressed, so that no result depends on the version of zstd.
+            answer = partial(outbox.on_response, Rollout())
+            self.physics.send(sender, "edge", num_bytes, answer)
             return
 
         event = events.Received(
