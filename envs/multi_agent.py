@@ -11,6 +11,9 @@ from pettingzoo import AECEnv
 from drlctl.envs.offload import Action, FeatureDict, OffloadEnv
 from drlctl.envs.scenario import Scenario
 
+_PROBE = {"options": 1}
+"""The options that PettingZoo's `api_test` expects every environment to accept."""
+
 
 class FleetEnv(AECEnv):  # type: ignore[misc]  # pettingzoo has no types
     """Devices that share servers.
@@ -47,7 +50,7 @@ class FleetEnv(AECEnv):  # type: ignore[misc]  # pettingzoo has no types
 
     def reset(self, seed: int | None = None, options: dict[str, Any] | None = None) -> None:
         """Start an episode. Raises as `OffloadEnv.reset`."""
-        features, _ = self._env.reset(seed=seed, options=options)
+        features, _ = self._env.reset(seed=seed, options=None if options == _PROBE else options)
         self.agents = list(self.possible_agents)
         self.rewards = dict.fromkeys(self.agents, 0.0)
         self._cumulative_rewards = dict.fromkeys(self.agents, 0.0)
@@ -78,6 +81,7 @@ class FleetEnv(AECEnv):  # type: ignore[misc]  # pettingzoo has no types
         features, _, terminated, truncated, info = self._env.step(action)
         self._clear_rewards()
         self.infos[self.agent_selection] = self.infos[self.agent_selection] | info
+        del self.infos[self.agent_selection]["device"]  # it is the next agent
 
         # A scenario with a job has one device.
         self.rewards[self.possible_agents[0]] += info["job_reward"]

@@ -5,23 +5,25 @@ from __future__ import annotations
 from typing import Any
 
 import gymnasium
-import msgspec
 import numpy as np
 import numpy.typing as npt
 from gymnasium import spaces
 from msgspec.structs import replace
 
+from drlctl.envs.action_space import check_action, make_action_space
 from drlctl.envs.cost.model import CostModel
 from drlctl.envs.cost.owner_rules import OwnerRules
-from drlctl.envs.features.encoder import Encoder, Features, list_feature_names
+from drlctl.envs.device_histories import DeviceHistories
+from drlctl.envs.features.encoder import Encoder, Features
 from drlctl.envs.features.view import ViewChoice, make_view
-from drlctl.envs.objective import OwnPrice
+from drlctl.envs.fixed_settings import SetOnce, refuse_attribute, refuse_options
+from drlctl.envs.objective import Objective, OwnPrice
 from drlctl.envs.observation_batch import RawState
 from drlctl.envs.render import RENDER_MODES, Renderer
 from drlctl.envs.rewards import Rewards
+from drlctl.envs.scenario import Scenario
 from drlctl.envs.system import System, SystemStep
-from drlctl.envs.wrapper_record import WrapperRecord
-from drlctl.runtime.errors import InvalidDecision, PeerError, SystemFailure
+from drlctl.runtime.errors import PeerError, SystemFailure
 from drlctl.runtime.messages import Decision, Observation, Outcome
 
 FeatureDict = dict[str, npt.NDArray[Any]]
@@ -31,32 +33,6 @@ Action = np.int64 | npt.NDArray[np.int64]
 
 If a training job runs beside the requests, it is int64 [2], and also has the index of a tau.
 """
-
-
-def make_action_space(cost_model: CostModel, view: ViewChoice) -> spaces.Space[Any]:
-    """Make the action space of one request: its decision, and the tau of a training job if any.
-
-    Stable-Baselines3 saves the space with an agent. Its attribute `meaning` lets drlctl load that
-    file (agents/wrappers/agent.py). `feature_names` and `wrappers` say what the agent has seen.
-    """
-    space: spaces.Space[Any] = spaces.Discrete(cost_model.num_decisions)
-    if cost_model.job is not None:
-        space = spaces.MultiDiscrete([cost_model.num_decisions, len(cost_model.job.taus)])
-    vars(space)["meaning"] = (cost_model.decisions, cost_model.job, view)
-    vars(space)["feature_names"] = msgspec.to_builtins(list_feature_names(cost_model))
-    vars(space)["wrappers"] = WrapperRecord()
-    return space
-
-
-def check_action(space: spaces.Space[Any], action: object) -> npt.NDArray[np.int64]:
-    """Convert an action, or those of a vector environment, to an array.
-
-    Raises InvalidDecision unless it is in the space.
-    """
-    indices = np.asarray(action)
-    if indices.dtype.kind not in "iu" or indices not in space:
-        raise InvalidDecision(f"expected an action of integers in {space}, got {action!r}")
-    return indices
 
 
 class OffloadEnv(gymnasium.Env[FeatureDict, Action]):
@@ -70,6 +46,7 @@ class OffloadEnv(gymnasium.Env[FeatureDict, Action]):
     Infos have only numbers and strings, under string keys.
 
     - `request_id`: the request that this step has decided; after `reset`, the first one.
+    - `device`: the index of the simulated device whose observation is returned; 0 on live nodes.
     - `is_replaced`: whether the action broke a rule of the owner, so that the nearest allowed one
       was carried out.
     - `num_ended`, `num_answered`: the requests that ended in this step, and those of them that were
@@ -95,7 +72,8 @@ class OffloadEnv(gymnasium.Env[FeatureDict, Action]):
 
     In the simulator, a step decides the next request of any device (`topology.num_devices`), and
     the requests of all of them count. Request `k` of device `d` has the id
-    `d * workload.num_requests + k`.
+    `d * workload.num_requests + k`. `FrameStackObservation` and `VecFrameStack` keep a stack for
+    each device.
 
     ## Training job
 
@@ -106,6 +84,8 @@ class OffloadEnv(gymnasium.Env[FeatureDict, Action]):
 
     # Gymnasium declares it as an instance attribute, so it cannot be a ClassVar.
     metadata: dict[str, Any] = {"render_modes": list(RENDER_MODES), "render_fps": 10}  # noqa: RUF012
+    cost_model = SetOnce[CostModel]()
+    objective = SetOnce[Objective]()
 
     def __init__(
         self,
@@ -113,6 +93,7 @@ class OffloadEnv(gymnasium.Env[FeatureDict, Action]):
         cost_model: CostModel,
         *,
         all_decisions: CostModel | None = None,
+        fleet: Scenario | None = None,
         shaping: bool = True,
         expected_error: bool = True,
         own_price: OwnPrice | None = None,
@@ -126,6 +107,7 @@ class OffloadEnv(gymnasium.Env[FeatureDict, Action]):
             cost_model: The actions, and the objective.
             all_decisions: The cost model of all allowed decisions. It has the expected error of a
                 failover whose decision is not an action.
+            fleet: The scenario, if the system has the requests of all its devices.
             shaping: Whether a request is charged when it is decided, rather than when it ends.
             expected_error: Whether a wrong prediction counts by its probability, rather than by
                 comparison with its label.
@@ -140,6 +122,7 @@ class OffloadEnv(gymnasium.Env[FeatureDict, Action]):
         self.cost_model = cost_model
         self.objective = cost_model.objective
         self._system = system
+        self._fleet = fleet
         self.render_mode = render_mode
         self._renderer = Renderer(render_mode) if render_mode is not None else None
         self._rules = OwnerRules(cost_model)
@@ -170,8 +153,10 @@ class OffloadEnv(gymnasium.Env[FeatureDict, Action]):
         """Start an episode. Without a `seed`, the environment's random generator draws one.
 
         Raises SystemFailure if the system does not start, or if the episode ends before any request
-        needs a decision.
+        needs a decision. Raises InvalidInput for any `options`, and for a wrapper that would mix
+        the histories of devices.
         """
+        refuse_options(options)
         super().reset(seed=seed)
         self.observed = None
         if seed is None:
@@ -194,8 +179,10 @@ class OffloadEnv(gymnasium.Env[FeatureDict, Action]):
         self.charges = {}
 
         features = self._encode(step.observation)
+        num_devices = self._fleet.topology.num_devices if self._fleet is not None else 1
+        self._histories = DeviceHistories(self, num_devices, np.array([self._device]))
         self._show()
-        return features, {"request_id": step.observation.request_id}
+        return features, {"request_id": step.observation.request_id, "device": self._device}
 
     def step(self, action: Action) -> tuple[FeatureDict, float, bool, bool, dict[str, Any]]:
         """Decide the observed request and wait for the next one.
@@ -236,6 +223,8 @@ class OffloadEnv(gymnasium.Env[FeatureDict, Action]):
             observation = self._copy_observation()  # the episode is over, so repeat the last one
         else:
             observation = self._encode(step.observation)
+            self._histories.switch(np.array([self._device]))
+        info["device"] = self._device
 
         reward = sum(info["reward_terms"].values())
         truncated = "error" in info
@@ -276,6 +265,10 @@ class OffloadEnv(gymnasium.Env[FeatureDict, Action]):
             return mask
         return np.concatenate((mask, self._features.tau_mask[0]))
 
+    def set_wrapper_attr(self, name: str, value: Any, *, force: bool = True) -> bool:
+        """Raise InvalidInput. `set_attr` gets here with the names that no wrapper has."""
+        refuse_attribute(name)
+
     def render(self) -> Any:
         """With `rgb_array`, return the image [height, width, 3].
 
@@ -298,6 +291,10 @@ class OffloadEnv(gymnasium.Env[FeatureDict, Action]):
 
     def _encode(self, observation: Observation) -> FeatureDict:
         """Compute and keep the next request's features, and return the agent's view of them."""
+        self._device = 0
+        if self._fleet is not None:
+            self._device = observation.request_id // self._fleet.workload.num_requests
+
         raw = self._raw = RawState.from_observation(observation)
         self._features = self._encoder.encode(raw)
         self._seen = self._view(raw, self._features)

@@ -13,7 +13,7 @@ from gymnasium import spaces
 from gymnasium.vector import VectorActionWrapper, VectorEnv
 from gymnasium.vector.utils import batch_space
 
-from drlctl.envs.offload import check_action
+from drlctl.envs.action_space import check_action
 from drlctl.envs.vector_env import OffloadVectorEnv
 
 

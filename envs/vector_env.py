@@ -10,12 +10,16 @@ import numpy.typing as npt
 from gymnasium.vector import AutoresetMode, VectorEnv, VectorWrapper
 from gymnasium.vector.utils import batch_space
 
+from drlctl.envs.action_space import check_action, make_action_space
+from drlctl.envs.cost.model import CostModel
 from drlctl.envs.cost.owner_rules import OwnerRules
+from drlctl.envs.device_histories import DeviceHistories
 from drlctl.envs.features.encoder import Encoder, Features
 from drlctl.envs.features.view import ViewChoice, make_view
+from drlctl.envs.fixed_settings import SetOnce, refuse_options
 from drlctl.envs.objective import CONSTRAINED, OwnPrice
 from drlctl.envs.observation_batch import RawState
-from drlctl.envs.offload import FeatureDict, check_action, make_action_space
+from drlctl.envs.offload import FeatureDict
 from drlctl.envs.rewards import Prepayments, Rewards
 from drlctl.envs.scenario import Scenario
 from drlctl.envs.simulation.choose import choose_simulator
@@ -51,6 +55,8 @@ class OffloadVectorEnv(VectorEnv[FeatureDict, npt.NDArray[np.int64], npt.NDArray
 
     The values of `infos` are arrays `(N,)`:
 
+    - `device`: the index of the device whose observation is returned. Keep any memory of your own
+      separately for each device.
     - `is_replaced`: whether the action broke a rule of the owner, so that the nearest allowed one
       was carried out.
     - `num_ended`: the requests that ended in this step.
@@ -64,6 +70,10 @@ class OffloadVectorEnv(VectorEnv[FeatureDict, npt.NDArray[np.int64], npt.NDArray
     step, with their cost by term.
     """
 
+    scenario = SetOnce[Scenario]()
+    cost_model = SetOnce[CostModel]()
+    devices: npt.NDArray[np.int64]
+    """[N] the devices of the present observations."""
     raw: RawState
     """The present observations before they were scaled to features."""
     features: Features
@@ -146,14 +156,16 @@ class OffloadVectorEnv(VectorEnv[FeatureDict, npt.NDArray[np.int64], npt.NDArray
         An integer `seed` gives seeds seed, seed + 1, ...; seeds that are None are drawn.
 
         Later resets without a seed follow from these seeds. Raises InvalidInput unless there is one
-        seed, or one for each environment.
+        seed, or one for each environment. It also does for any `options`, and for a wrapper that
+        would mix the histories of devices.
         """
+        refuse_options(options)
         if isinstance(seed, int | np.integer):
             super().reset(seed=int(seed))
             seeds = [int(seed) + index for index in range(self.num_envs)]
         else:
             seeds = self._complete_seeds([None] * self.num_envs if seed is None else seed)
-        return self._begin(self.sim.reset(seeds)), {}
+        return self._begin(self.sim.reset(seeds)), self._complete_infos({})
 
     def _complete_seeds(self, given: Sequence[int | None]) -> list[int]:
         """Draw the seeds that are None. If any is given, reseed the generator from all of them."""
@@ -178,7 +190,13 @@ class OffloadVectorEnv(VectorEnv[FeatureDict, npt.NDArray[np.int64], npt.NDArray
         nowhere = np.zeros(self.num_envs, np.bool_)
         if self._next_episodes is not None:  # the last step has ended the episodes
             observation = self._begin(self._next_episodes)
-            return observation, np.zeros(self.num_envs), nowhere, nowhere.copy(), {}
+            return (
+                observation,
+                np.zeros(self.num_envs),
+                nowhere,
+                nowhere.copy(),
+                self._complete_infos({}),
+            )
 
         chosen, *tau_rows = np.atleast_2d(actions.T)
         allowed = self._rules.enforce(self.raw, chosen, self.features.mask)
@@ -203,12 +221,16 @@ class OffloadVectorEnv(VectorEnv[FeatureDict, npt.NDArray[np.int64], npt.NDArray
 
         if not is_over:
             self._observation = self._encode(step.raw)
+            self._histories.switch(self.devices)
         elif self.metadata["autoreset_mode"] == AutoresetMode.NEXT_STEP:
             self._next_episodes = step.raw
         else:
             infos["final_obs"] = self._observation
             self._begin(step.raw)
-        return self._observation, rewards, step.done, nowhere, _add_masks(infos, ~nowhere)
+        return self._observation, rewards, step.done, nowhere, self._complete_infos(infos)
+
+    def _complete_infos(self, infos: dict[str, Any]) -> dict[str, Any]:
+        return _add_masks(infos | {"device": self.devices}, np.ones(self.num_envs, np.bool_))
 
     def _count(self, ended: EndedBatch) -> dict[str, Any]:
         """Count each environment's ended requests and sum their costs, for the step's infos."""
@@ -236,6 +258,7 @@ class OffloadVectorEnv(VectorEnv[FeatureDict, npt.NDArray[np.int64], npt.NDArray
         self._pending_cost = 0.0
         self._next_episodes = None
         self._observation = self._encode(raw)
+        self._histories = DeviceHistories(self, self.scenario.topology.num_devices, self.devices)
         return self._observation
 
     def action_masks(self) -> npt.NDArray[np.bool_]:
@@ -248,6 +271,7 @@ class OffloadVectorEnv(VectorEnv[FeatureDict, npt.NDArray[np.int64], npt.NDArray
 
     def _encode(self, raw: RawState) -> FeatureDict:
         self.raw = raw
+        self.devices = self.sim.request_ids // self.scenario.workload.num_requests
         self.features = self.encoder.encode(raw)
         return self._view(raw, self.features)  # an array if the user's view makes one
 

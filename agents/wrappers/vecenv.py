@@ -11,8 +11,11 @@ from numpy.typing import NDArray
 from stable_baselines3.common.vec_env import VecEnv
 from stable_baselines3.common.vec_env.base_vec_env import VecEnvIndices, VecEnvObs, VecEnvStepReturn
 
+from drlctl.envs.fixed_settings import refuse_attribute, refuse_options
 from drlctl.envs.observation_batch import RAW_FIELDS
 from drlctl.envs.vector_env import OffloadVectorEnv
+
+COPIED_INFOS = frozenset({"device", "is_replaced"})
 
 
 class SB3VecEnv(VecEnv):
@@ -35,9 +38,15 @@ class SB3VecEnv(VecEnv):
     def reset(self) -> VecEnvObs:
         """Start new episodes. If `seed()` was called since the last reset, its seed is used."""
         # Like `VecEnv.seed`, Gymnasium uses seed, seed + 1, ...
-        features, _ = self.env.reset(seed=self._seeds[0])
+        features, vector_infos = self.env.reset(seed=self._seeds[0])
         self._reset_seeds()
+        _copy_entries(vector_infos, self.reset_infos)
         return features
+
+    def set_options(self, options: list[dict[str, Any]] | dict[str, Any] | None = None) -> None:
+        """Raise InvalidInput for any option, because `reset` takes none."""
+        for each in options if isinstance(options, list) else [options]:
+            refuse_options(each)
 
     def step_async(self, actions: NDArray[Any]) -> None:
         """Keep the actions for `step_wait`."""
@@ -52,9 +61,7 @@ class SB3VecEnv(VecEnv):
         infos: list[dict[str, Any]] = (
             self._make_details() if self._details else [{} for _ in range(self.num_envs)]
         )
-        if "is_replaced" in vector_infos:
-            for info, is_replaced in zip(infos, vector_infos["is_replaced"].tolist(), strict=True):
-                info["is_replaced"] = is_replaced
+        _copy_entries(vector_infos, infos)
 
         dones = terminated | truncated
         if "final_obs" in vector_infos:
@@ -79,8 +86,8 @@ class SB3VecEnv(VecEnv):
         return [getattr(self._find_owner(attr_name), attr_name) for _ in self._get_indices(indices)]
 
     def set_attr(self, attr_name: str, value: Any, indices: VecEnvIndices = None) -> None:
-        """Set the environment's attribute, which all indices share."""
-        setattr(self._find_owner(attr_name), attr_name, value)
+        """Raise InvalidInput, because no attribute would change the simulation."""
+        refuse_attribute(attr_name)
 
     def env_method(
         self,
@@ -137,3 +144,10 @@ class SB3VecEnv(VecEnv):
                 {"request": request, "cost": cost, "latency_s": latency_s, "answered": answered}
             )
         return infos
+
+
+def _copy_entries(vector_infos: dict[str, Any], infos: list[dict[str, Any]]) -> None:
+    """Distribute the arrays of COPIED_INFOS among the infos of the environments."""
+    for name in sorted(COPIED_INFOS & vector_infos.keys()):
+        for info, value in zip(infos, vector_infos[name].tolist(), strict=True):
+            info[name] = value

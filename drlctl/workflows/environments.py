@@ -82,6 +82,7 @@ def make_sim(
         EventSystem(scenario, profile, split=split),
         build_action_set_costs(scenario, profile, split, decisions),
         all_decisions=build_cost_model(profile, scenario, split=split),
+        fleet=scenario,
         **options,
     )
 
@@ -206,7 +207,8 @@ def make_sb3_vec(
 ) -> SB3VecEnv:
     """Make simulated environments as a `VecEnv`, for Stable-Baselines3 and sb3-contrib.
 
-    Actions and rewards are those of `make_sim_vec`. Each info has `is_replaced`.
+    Actions and rewards are those of `make_sim_vec`. Each info has `is_replaced` and `device`. In a
+    fleet, `VecFrameStack` keeps a stack for each device.
 
     Args:
         scenario: The name of a built-in scenario, the path of a TOML file, a `Scenario`, or the id

@@ -136,7 +136,7 @@ def run_episode(
     count: Callable[[int], None] | None = None,
     device: int = 0,
 ) -> PlayedEpisode:
-    """Run one episode.
+    """Run one episode. In a simulated fleet, each device gets its own copy of the policy.
 
     Args:
         system: The live or simulated system.
@@ -158,6 +158,8 @@ def run_episode(
         if played is not None:
             return played
 
+    if isinstance(system, EventSystem) and system.scenario.topology.num_devices > 1:
+        policy = _copy_for_each_device(policy, system.scenario)
     decider, tau, tau_rule = unpack_policy(policy)
     _reset_policies((decider, tau_rule, fallback), derive_device_seed(seed, device))
 
@@ -229,8 +231,6 @@ def run_on_all_devices(
     Returns and raises as `run_episode`, with the request ids of envs/workload.py. An error is
     raised after all devices have ended.
     """
-    if isinstance(system, EventSystem) and system.scenario.topology.num_devices > 1:
-        policy = _copy_for_each_device(policy, system.scenario)
     devices = [system, *(system.other_devices if isinstance(system, SharedSystem) else ())]
     if len(devices) == 1:
         return run_episode(

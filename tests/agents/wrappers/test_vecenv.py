@@ -67,7 +67,7 @@ def test_an_episode_ends_as_stable_baselines_expects() -> None:
         last = before
         before, _, _, infos = env.step(np.zeros(NUM_ENVS, dtype=np.int64))
     assert [sorted(info) for info in infos] == [
-        ["TimeLimit.truncated", "is_replaced", "terminal_observation"]
+        ["TimeLimit.truncated", "device", "is_replaced", "terminal_observation"]
     ] * NUM_ENVS
     np.testing.assert_array_equal(infos[2]["terminal_observation"]["state"], last["state"][2])
 

@@ -1,0 +1,44 @@
+"""The refusal to change an environment after it was made, which would have no effect."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import Any, Generic, NoReturn, TypeVar
+
+from drlctl.runtime.errors import InvalidInput
+
+_Value = TypeVar("_Value")
+_FIX = (
+    "make a new environment, for example with scenario=drlctl.load_scenario(NAME,"
+    ' settings=["workload.rate_per_s=20"])'
+)
+
+
+def refuse_attribute(name: str) -> NoReturn:
+    """Raise InvalidInput for an attempt to set this attribute of an environment."""
+    raise InvalidInput(
+        f"cannot set {name!r}, because an environment keeps the settings with which it was made;"
+        f" {_FIX}"
+    )
+
+
+def refuse_options(options: Mapping[str, Any] | None) -> None:
+    """Raise InvalidInput if `reset` has got any option."""
+    if options:
+        raise InvalidInput(f"reset takes no options, got {', '.join(map(repr, options))}; {_FIX}")
+
+
+class SetOnce(Generic[_Value]):
+    """An attribute that only the constructor can set."""
+
+    def __set_name__(self, owner: type, name: str) -> None:
+        self._name = name
+
+    def __get__(self, env: object, owner: type) -> _Value:
+        value: _Value = self if env is None else vars(env)[self._name]  # type: ignore[assignment]
+        return value
+
+    def __set__(self, env: object, value: _Value) -> None:
+        if self._name in vars(env):
+            refuse_attribute(self._name)
+        vars(env)[self._name] = value
