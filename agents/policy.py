@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from typing import Protocol, runtime_checkable
+from collections.abc import Sequence
+from typing import NamedTuple, Protocol, runtime_checkable
 
 import numpy as np
 from numpy.typing import NDArray
@@ -118,3 +119,33 @@ class BatchPolicy(Policy, Protocol):
 
     def choose(self, raw: RawState) -> NDArray[np.int64]:
         """Decide N observations as `decide` would, and return indices [N] into `decisions`."""
+
+
+class Asker(NamedTuple):
+    """A device that asks for a decision, in one of several episodes that run at once."""
+
+    episode: int
+    device: int
+
+
+@runtime_checkable
+class Agent(Protocol):
+    """A user's policy that needs only a `RawState`, so that the compiled simulator can run it.
+
+    Unlike a `BatchPolicy`, it may have a memory. It keeps one for each device of each episode.
+    """
+
+    decisions: tuple[Decision, ...]
+    """The decisions among which it chooses."""
+    decides_tau: bool
+    """Whether its actions also have the tau of a training job."""
+    takes_batches: bool
+    """Whether it can play several episodes at once."""
+
+    def start_episodes(self, seeds: Sequence[int], num_devices: int) -> None:
+        """Start the episodes of these seeds."""
+
+    def choose_for(
+        self, raw: RawState, askers: Sequence[Asker]
+    ) -> tuple[NDArray[np.int64], NDArray[np.int64] | None]:
+        """Decide N observations: indices [N] into `decisions`, and taus [N] if it chooses them."""

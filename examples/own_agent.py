@@ -36,7 +36,7 @@ def train(seed: int):
     )
     agent.learn(arguments.timesteps)
     return drlctl.as_policy(
-        lambda observation: agent.predict(observation, deterministic=True)[0], env
+        lambda observations: agent.predict(observations, deterministic=True)[0], env, batched=True
     )
 
 

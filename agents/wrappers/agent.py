@@ -8,7 +8,7 @@ of version 0.4.0 has only their traces: its observation space, and its last obse
 from __future__ import annotations
 
 import re
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from functools import partial
 from typing import Any
 
@@ -17,8 +17,9 @@ import numpy as np
 from gymnasium import spaces
 from stable_baselines3.common.save_util import load_from_zip_file
 
+from drlctl.agents.policy import Asker
 from drlctl.agents.wrappers.function import FunctionPolicy
-from drlctl.agents.wrappers.replay import take_row
+from drlctl.agents.wrappers.replay import stack_rows, take_row
 from drlctl.envs.cost.model import CostModel
 from drlctl.envs.features.encoder import Features, list_feature_names
 from drlctl.envs.features.names import NUMBERED, FeatureNames
@@ -101,15 +102,17 @@ class AgentPolicy(FunctionPolicy):
         Raises InvalidDecision if the agent has an action that is not allowed, and InvalidInput if
         it was trained on other observations.
         """
-        super().__init__(network.predict, network.action_space.meaning, (), decisions)
+        super().__init__(
+            network.predict, network.action_space.meaning, (), decisions, takes_batches=True
+        )
         if missing := features.list_missing(list_feature_names(self._candidates)):
             raise InvalidInput(describe_newer_file("the agent", f"it has the feature {missing[0]}"))
 
         _, _, choice = network.action_space.meaning
         self._view = view = StoredView(self._candidates, choice, features)
         self._network = network
-        self._memory = None
-        """The state of a recurrent network."""
+        self._states: dict[Asker, Any] = {}
+        """The hidden state and the cell state of a recurrent network, [2, layers, size]."""
         self.training_settings = {
             **self.training_settings,
             **_list_hyperparameters(data),
@@ -124,6 +127,7 @@ class AgentPolicy(FunctionPolicy):
             )
 
         trained = network.observation_space
+        self._is_flattened = trained != view.space
         if not _is_part_or_flat(trained, self._view.space):
             raise InvalidInput(
                 f"the agent was trained on observations in {_abbreviate(trained)}, but its view"
@@ -135,15 +139,16 @@ class AgentPolicy(FunctionPolicy):
                 f" observations; {USE_A_FUNCTION}"
             )
 
-    def reset(self, seed: int) -> None:
-        """Start an episode."""
-        self._memory = None
+    def start_episodes(self, seeds: Sequence[int], num_devices: int) -> None:
+        """Forget the states of a recurrent network."""
+        self._states.clear()
 
-    def _choose(self, seen: Any, features: Features) -> Any:
+    def _act_on_batch(self, seen: Any, features: Features, askers: Sequence[Asker]) -> Any:
         if isinstance(self._network.observation_space, spaces.Dict):
             seen = {name: seen[name] for name in self._network.observation_space}
-        elif self._network.observation_space != self._view.space:
-            seen = spaces.flatten(self._view.space, seen)
+        elif self._is_flattened:
+            rows = (take_row(seen, row) for row in range(len(askers)))
+            seen = stack_rows([spaces.flatten(self._view.space, row) for row in rows])
 
         options = {}
         # MaskablePPO of sb3-contrib takes the action masks.
@@ -153,10 +158,19 @@ class AgentPolicy(FunctionPolicy):
                 masks.append(features.tau_mask)
             options["action_masks"] = np.hstack(masks)
 
-        action, self._memory = self._network.predict(
-            seen, self._memory, deterministic=True, **options
+        actions, states = self._network.predict(
+            seen, self._gather_states(askers), deterministic=True, **options
         )
-        return action
+        if states is not None:
+            self._states.update(zip(askers, np.moveaxis(np.array(states), 2, 0), strict=True))
+        return actions
+
+    def _gather_states(self, askers: Sequence[Asker]) -> tuple[Any, ...] | None:
+        """The states of a recurrent network as `predict` takes them; None if there are none yet."""
+        if not self._states:
+            return None
+        initial = np.zeros_like(next(iter(self._states.values())))
+        return tuple(np.stack([self._states.get(asker, initial) for asker in askers], axis=2))
 
 
 def _is_part_or_flat(trained: spaces.Space[Any], whole: spaces.Space[Any]) -> bool:

@@ -6,7 +6,7 @@ of Stable-Baselines3 are recognised by name, because functions need neither it n
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from copy import deepcopy
 from typing import Any, Protocol
 
@@ -14,6 +14,7 @@ import gymnasium
 import numpy as np
 from gymnasium.wrappers import FrameStackObservation, NormalizeObservation
 
+from drlctl.envs.device_histories import list_stack_parts
 from drlctl.envs.wrapper_record import is_transparent, unwrap
 from drlctl.runtime.errors import InvalidInput
 
@@ -101,24 +102,48 @@ def _freeze_normalisation(wrapper: Any) -> Transform:
 
 
 class _Stacked:
-    """`VecFrameStack`.
-
-    Its stack has a row for each environment, and all rows get the same observation.
-    """
+    """`VecFrameStack`, for one environment."""
 
     def __init__(self, wrapper: Any) -> None:
         self._stack = deepcopy(wrapper.stacked_obs)
-        self._num_envs = wrapper.num_envs
+        for part in list_stack_parts(self._stack):
+            part.stacked_obs = part.stacked_obs[:1].copy()
 
     def __call__(self, observation: Any, *, is_first: bool) -> Any:
-        rows = map_arrays(lambda array: np.stack([array] * self._num_envs), observation)
+        rows = map_arrays(lambda array: array[None], observation)
         if is_first:
             stacked = self._stack.reset(rows)
         else:
-            dones = np.zeros(self._num_envs, bool)
-            infos: list[dict[str, Any]] = [{} for _ in range(self._num_envs)]
-            stacked, _ = self._stack.update(rows, dones, infos)
+            stacked, _ = self._stack.update(rows, [False], [{}])
         return take_row(stacked, 0)
+
+
+class History:
+    """The wrappers' copies for one device in one episode."""
+
+    def __init__(self, transforms: Sequence[Transform]) -> None:
+        self._transforms = deepcopy(transforms)
+        self._is_first = True
+
+    def add(self, observation: Any) -> Any:
+        """Pass the device's next observation through the wrappers."""
+        for transform in self._transforms:
+            observation = transform(observation, is_first=self._is_first)
+        self._is_first = False
+        return observation
+
+
+def add_rows(histories: Sequence[History], observations: Any) -> Any:
+    """Pass each observation of a batch through its history, and return the new batch."""
+    return stack_rows([each.add(take_row(observations, row)) for row, each in enumerate(histories)])
+
+
+def stack_rows(observations: Sequence[Any]) -> Any:
+    """The batch of these observations, which are arrays or dictionaries of them."""
+    first = observations[0]
+    if isinstance(first, dict):
+        return {name: stack_rows([each[name] for each in observations]) for name in first}
+    return np.stack(observations)
 
 
 def map_arrays(function: Callable[[Any], Any], observation: Any) -> Any:

@@ -13,6 +13,7 @@ from drlctl.agents.heuristics.greedy import Greedy
 from drlctl.agents.tuning.held_out import HeldOut
 from drlctl.agents.tuning.rules import tune_queue_price
 from drlctl.agents.tuning.tau_rules import TauTuner
+from drlctl.agents.wrappers.replay import History, add_rows, copy_wrappers
 from drlctl.envs.cost.model import CostModel, build_cost_model
 from drlctl.envs.observation_batch import FloatArray
 from drlctl.envs.tasks import TEST_SEEDS, get_task
@@ -40,7 +41,7 @@ class TaskBaselines(NamedTuple):
     """The single action that costs least in these very episodes."""
 
 
-def score_task(task_id: str, act: Callable[[Any], Any]) -> TaskScore:
+def score_task(task_id: str, act: Callable[[Any], Any], env: Any = None) -> TaskScore:
     """Score an agent on the test episodes of a [benchmark task](../train/benchmark.md).
 
     All 200 episodes run side by side in the compiled simulator.
@@ -48,14 +49,16 @@ def score_task(task_id: str, act: Callable[[Any], Any]) -> TaskScore:
     Args:
         task_id: The task's id, such as "drlctl/EarlyExit-v0".
         act: Maps the observations of all episodes, float32 [200, S], to their actions, int [200].
-            It is called once for each step.
+            It is called once for each step, and a row always belongs to the same episode.
+        env: The environment of the training, if it has wrappers. `act` then gets the observations
+            through copies of them, as with `as_policy`. Each episode has its own frame stack.
 
     Returns:
         The score. It has the mean `cost` per request, its `gap_percent` above the reference's
         cost, and the `episode_costs`.
 
     Raises:
-        InvalidInput: The task is unknown.
+        InvalidInput: The task is unknown, or a wrapper cannot be reproduced.
         InvalidDecision: `act` has returned invalid actions.
 
     Example:
@@ -66,14 +69,19 @@ def score_task(task_id: str, act: Callable[[Any], Any]) -> TaskScore:
         >>> score.gap_percent > 0  # worse than the reference
         True
     """
-    env = make_task_vec(len(TEST_SEEDS), task_id=task_id, split="test", shaping=False, pool_size=1)
-    inner = cast(OffloadVectorEnv, env.unwrapped)
+    transforms = [] if env is None else copy_wrappers(env)[1]
+    histories = [History(transforms) for _ in TEST_SEEDS]
+    tests = make_task_vec(
+        len(TEST_SEEDS), task_id=task_id, split="test", shaping=False, pool_size=1
+    )
+    inner = cast(OffloadVectorEnv, tests.unwrapped)
     num_requests = inner.scenario.num_requests
 
-    observations, _ = env.reset(seed=TEST_SEEDS[0])
+    observations, _ = tests.reset(seed=TEST_SEEDS[0])
     returns = np.zeros(len(TEST_SEEDS))
     for _ in range(num_requests):
-        observations, rewards, *_ = env.step(act(observations))
+        seen = add_rows(histories, observations) if transforms else observations
+        observations, rewards, *_ = tests.step(act(seen))
         returns += rewards
 
     costs = (_price_initial_loss(inner.cost_model) - returns) / num_requests

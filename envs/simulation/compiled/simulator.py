@@ -203,6 +203,12 @@ class VectorSim:
         return self._batch.asked["id"]
 
     @property
+    def needs_decision(self) -> np.ndarray:
+        """bool [N]: whether a live device would ask its policy about the observed request."""
+        sims = self._batch.sims
+        return sims.requests["is_open"][np.arange(self.num_envs), sims.envs["asked"]]
+
+    @property
     def pending_cost(self) -> np.ndarray:
         """[N] cost of the unfinished requests if no further requests come.
 

@@ -13,7 +13,7 @@ import logging
 import math
 from collections import defaultdict
 from collections.abc import Callable, Iterable, Mapping, Sequence
-from functools import partial
+from functools import cache, partial
 from typing import NamedTuple, cast
 
 import numpy as np
@@ -21,7 +21,7 @@ from msgspec.structs import replace
 from numpy.typing import NDArray
 
 from drlctl.agents.heuristics.selection import find_pinned_decision
-from drlctl.agents.policy import BatchPolicy, NoDecision, Policy, TauRule
+from drlctl.agents.policy import Agent, BatchPolicy, NoDecision, Policy, TauRule
 from drlctl.agents.tuning.clairvoyant import find_clairvoyant_actions
 from drlctl.agents.tuning.queue_factors import add_queue_factors
 from drlctl.envs.cost.owner_rules import build_owner_rules
@@ -40,6 +40,7 @@ from drlctl.experiments.results.columns import (
     name_term_column,
     tabulate_records,
 )
+from drlctl.experiments.running.agent_batch import AgentBatch, find_agent
 from drlctl.experiments.running.make_records import Annotator, RecordSources
 from drlctl.experiments.running.rollout import (
     EvaluatedPolicy,
@@ -51,7 +52,7 @@ from drlctl.experiments.running.rollout import (
 from drlctl.experiments.studies.policies.summary import CLAIRVOYANT, Simulator
 from drlctl.runtime.core.placement import describe_placement
 from drlctl.runtime.host.progress import Progress, divide_progress, ignore_progress
-from drlctl.runtime.messages import Decision, Observation, Pin, TauSpec
+from drlctl.runtime.messages import Decision, Observation, Pin
 from drlctl.runtime.profiling.profile import Profile
 
 logger = logging.getLogger(__name__)
@@ -124,11 +125,12 @@ class Clairvoyant:
 def choose_simulator(scenario: Scenario, policies: Iterable[EvaluatedPolicy]) -> Simulator:
     """Choose the compiled simulator if it can run these policies, else the event-driven one.
 
-    It can if it models the scenario, and each policy decides many requests at once and needs no
-    outcomes.
+    It can if it models the scenario, and each policy is a user's agent, or decides many requests at
+    once and needs no outcomes.
     """
     deciders = (policy.policy if isinstance(policy, WithTau) else policy for policy in policies)
-    if all(map(is_batched, deciders)) and not list_event_driven_features(scenario):
+    can_run_all = all(is_batched(policy) or find_agent(policy) for policy in deciders)
+    if can_run_all and not list_event_driven_features(scenario):
         return "compiled"
     return "event-driven"
 
@@ -208,11 +210,29 @@ def _run_compiled(
     policy: EvaluatedPolicy,
     progress: Progress,
 ) -> Results:
+    decider, *_ = unpack_policy(policy)
+    agent = find_agent(decider)
+    choices = _find_choices(scenario, profile, agent or cast(BatchPolicy, decider))
+
+    @cache
+    def make_sim(num_episodes: int) -> VectorSim:
+        return VectorSim(
+            scenario,
+            profile,
+            num_episodes,
+            split=SPLIT,
+            decisions=choices.decisions,
+            pool_size=num_episodes,
+            pin=choices.pin,
+        )
+
     size = min(NUM_TOGETHER, math.ceil(MOST_DEVICES_TOGETHER / scenario.topology.num_devices))
+    if agent is not None and not agent.takes_batches:
+        size = 1  # its function may have a memory, which would mix the episodes
     blocks = [seeds[first : first + size] for first in range(0, len(seeds), size)]
     return join_episodes(
         [
-            _run_together(scenario, profile, block, policy, part)
+            _run_together(scenario, make_sim(len(block)), choices, block, policy, progress=part)
             for block, part in divide_progress(progress, blocks)
         ]
     )
@@ -220,9 +240,11 @@ def _run_compiled(
 
 def _run_together(
     scenario: Scenario,
-    profile: Profile,
+    sim: VectorSim,
+    choices: _Choices,
     seeds: Sequence[int],
     evaluated: EvaluatedPolicy,
+    *,
     progress: Progress,
 ) -> Results:
     """Run one policy on all these episodes at once in the compiled simulator.
@@ -233,21 +255,10 @@ def _run_together(
     """
     # A training job may run beside the requests. `tau` says how its local steps per round are set,
     # and `rule` decides them.
-    decider, tau, rule = unpack_policy(evaluated)
-    policy = cast(BatchPolicy, decider)
-    decisions, enforce, pin = _find_choices(scenario, profile, policy)
-    sim = VectorSim(
-        scenario,
-        profile,
-        len(seeds),
-        split=SPLIT,
-        decisions=decisions,
-        pool_size=len(seeds),
-        pin=pin,
-    )
+    _, tau, _ = unpack_policy(evaluated)
+    policy, rule = _find_deciders(evaluated, sim, scenario, seeds)
+    _, enforce, pin = choices
     job = sim.cost_model.job
-    if rule is None:
-        rule = _find_own_tau_rule(policy, tau)
 
     columns: dict[str, FloatArray] = defaultdict(
         lambda: np.full((1, len(seeds), sim.num_requests), np.nan)
@@ -255,7 +266,7 @@ def _run_together(
     job_cost = np.zeros((1, len(seeds), 1))
     first_actions = {}
     policy.reset(seeds[0])
-    if rule is not None:
+    if rule is not None and rule is not policy:
         rule.reset(seeds[0])
 
     raw = sim.reset(seeds, tau)
@@ -268,7 +279,7 @@ def _run_together(
         chosen = policy.choose(raw)
         actions = enforce(raw, chosen)
         columns["arrival_s"][0, episodes, sim.request_ids] = sim.arrival_s
-        columns["replaced"][0, episodes, sim.request_ids] = actions != chosen
+        columns["replaced"][0, episodes, sim.request_ids] = (actions != chosen) & sim.needs_decision
 
         decision = replace(sim.decisions[actions[0]], pin=pin)  # of the first episode
         tau_rows = None
@@ -277,7 +288,7 @@ def _run_together(
             if _is_first_tau_due(raw):
                 decision = replace(decision, tau=job.taus[tau_rows[0]])
 
-        placement = describe_placement(decision, profile.exit_ends)
+        placement = describe_placement(decision, sim.cost_model.exit_ends)
         first_actions[int(sim.request_ids[0])] = ChosenAction(decision, placement)
         step = sim.step(actions, tau_rows)
 
@@ -304,7 +315,7 @@ class _Choices(NamedTuple):
     pin: Pin | None = None
 
 
-def _find_choices(scenario: Scenario, profile: Profile, policy: BatchPolicy) -> _Choices:
+def _find_choices(scenario: Scenario, profile: Profile, policy: BatchPolicy | Agent) -> _Choices:
     """A policy's choices. Like a client's own decision, a pinned one is never replaced."""
     if (pinned := find_pinned_decision(policy)) is not None:
         return _Choices(policy.decisions, lambda _, chosen: chosen, pinned.pin)
@@ -312,11 +323,22 @@ def _find_choices(scenario: Scenario, profile: Profile, policy: BatchPolicy) -> 
     return _Choices(rules.choices.decisions, rules.enforce)
 
 
-def _find_own_tau_rule(policy: BatchPolicy, tau: TauSpec | None) -> TauRule | None:
-    """The policy itself, if it can decide taus and the job leaves them to it."""
-    if isinstance(policy, TauRule) and tau is not None and tau.rule == "decided":
-        return policy
-    return None
+def _find_deciders(
+    evaluated: EvaluatedPolicy, sim: VectorSim, scenario: Scenario, seeds: Sequence[int]
+) -> tuple[BatchPolicy | AgentBatch, TauRule | None]:
+    """The policy for the requests, and the rule for tau.
+
+    Without a rule of its own, that is the policy if it decides taus and the job leaves them to it.
+    """
+    decider, tau, rule = unpack_policy(evaluated)
+    is_left_to_policy = rule is None and tau is not None and tau.rule == "decided"
+    if (agent := find_agent(decider)) is not None:
+        batch = AgentBatch(agent, sim, scenario, seeds)
+        return batch, batch if agent.decides_tau and (tau is None or is_left_to_policy) else rule
+
+    if is_left_to_policy and isinstance(decider, TauRule):
+        rule = decider
+    return cast(BatchPolicy, decider), rule
 
 
 def _is_first_tau_due(raw: RawState) -> bool:

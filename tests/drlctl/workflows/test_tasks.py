@@ -11,6 +11,7 @@ import numpy as np
 import pytest
 from gymnasium import spaces
 from gymnasium.utils.env_checker import check_env
+from stable_baselines3.common.vec_env import VecFrameStack
 
 import drlctl
 from drlctl.agents.tuning.held_out import HeldOut
@@ -157,6 +158,21 @@ def test_the_single_and_the_vector_environment_have_the_same_reward_in_each_step
     assert [vector.step(each)[1][0] for each in actions] == pytest.approx(
         [single.step(each[0])[1] for each in actions], abs=0.01
     )
+
+
+def test_each_test_episode_has_its_own_frame_stack() -> None:
+    task_id = "drlctl/EarlyExit-v0"
+    stacks = []
+
+    def act(observations: np.ndarray) -> np.ndarray:
+        stacks.append(np.split(observations, 2, axis=1))
+        return np.zeros(len(observations), int)
+
+    drlctl.score_task(task_id, act, VecFrameStack(drlctl.make_sb3_vec(task_id, 2), 2))
+    older, newer = np.moveaxis(np.array(stacks), 1, 0)
+    assert not older[0].any()
+    np.testing.assert_array_equal(older[1:], newer[:-1])
+    assert (newer[-1, 0] != newer[-1, 1]).any()
 
 
 def test_another_scenario_keeps_the_actions_or_is_refused() -> None:
