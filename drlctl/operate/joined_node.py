@@ -63,6 +63,7 @@ DEVICE_KEYS = (
     "neighbours",
     "neighbour_link",
     "hedge",
+    "recheck_links",
     "idle_after_s",
     "max_in_flight",
     "decision_budget_s",

@@ -45,7 +45,7 @@ UNPROFILED_TIER_KEYS = (
 UNPROFILED_KEYS = (
     *("num_devices", "num_edges", "devices", "edges", "cloud_uplink", "routing"),
     *("neighbours", "neighbour_link"),
-    *("stretch", "peer_timeout_s", "idle_after_s", "hedge"),
+    *("stretch", "peer_timeout_s", "idle_after_s", "hedge", "recheck_links"),
 )
 """The keys of a tier (above) and of a topology that do not change a profile.
 
@@ -325,6 +325,11 @@ class Topology(Config, kw_only=True, dict=True):
 
     With it, the device also tries refused requests elsewhere, and lets decided requests wait for
     the end of an outage.
+    """
+    recheck_links: bool = True
+    """Whether a device probes a slow link that its requests avoid up to three times a second.
+
+    That takes up to 13 kB/s. Otherwise it notices a recovery only within 5 s.
     """
     max_in_flight: Annotated[int, msgspec.Meta(ge=1, le=1024)] = 1024
     """Maximum requests in flight on a device. Further ones are rejected with `overload`."""

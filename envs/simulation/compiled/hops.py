@@ -262,7 +262,7 @@ def note_verdict(sim: SimState, request: SimulatedRequest) -> None:
     for index in list_node_hops(sim, request.node):
         hop = sim.hops[index]
         congestion.add_verdict(hop.estimate.congestion, is_miss)
-        if not (is_miss or constants.is_pinned):
+        if constants.rechecks_links and not is_miss:
             was_sent = request.uplink_bytes > 0
             link_estimate.on_request_end(
                 hop.estimate, constants.deadline_s, was_sent, sim.env.now_s

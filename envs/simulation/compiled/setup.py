@@ -166,6 +166,7 @@ def _build_constants(
         idle_after_s=topology.idle_after_s,
         has_prices=scenario.goals.has_prices,
         hedge=topology.hedge,
+        rechecks_links=topology.recheck_links and pin is None,
         may_degrade=scenario.allowance.has_degradation and pin is None,
         is_pinned=pin is not None,
         pin_timeout_s=pin.timeout_s if pin is not None and pin.backup else np.inf,

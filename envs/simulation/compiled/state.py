@@ -88,6 +88,7 @@ class Constants:
     has_prices: bool
     """Whether goals add prices to the cost, so that devices keep accounts."""
     hedge: bool
+    rechecks_links: bool
     may_degrade: bool
     """Whether devices insure their requests, and wait for better responses."""
     is_pinned: bool

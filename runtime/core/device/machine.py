@@ -158,6 +158,7 @@ class DeviceMachine:
         self.observer.configure(topology)
         self.decider.budget_s = topology.decision_budget_s
         self.outcomes.configure(topology.compute_power, topology.radio_power)
+        self._rechecks_links = topology.recheck_links
         self._idle_after_s = topology.idle_after_s
         self._period_s = topology.telemetry_period_s
         self._silence_s = topology.silence_s
@@ -317,7 +318,8 @@ class DeviceMachine:
 
         After a miss, the dispatcher has them tested.
         """
-        if request.computed is None or request.submit.decision is not None:
+        is_decided = request.computed is not None and request.submit.decision is None
+        if not (self._rechecks_links and is_decided):
             return
         was_sent = any(attempt.sent_bytes for attempt in request.attempts)
         for peer in self.node.peers.routes:

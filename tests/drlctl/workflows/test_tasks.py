@@ -47,6 +47,7 @@ def measure_task(task_id: str) -> tuple[str, float, float]:
     task = TASKS[task_id]
     tables = extend_tables(load_toml(SCENARIO_DIR / f"{task.scenario}.toml"), task.scenario)
     del tables["description"]
+    tables.get("topology", {}).pop("recheck_links", None)  # it keeps the rule of the tasks' time
     digest = hashlib.sha256(msgspec.json.encode([task, tables], order="sorted")).hexdigest()[:12]
 
     rng = np.random.default_rng(0)
