@@ -8,11 +8,11 @@ from msgspec.structs import replace
 from drlctl.envs.cost.exit_paths import OFFERED_BYTES
 from drlctl.envs.scenario import Scenario
 from drlctl.runtime.messages import TIERS
-from drlctl.runtime.profiling.codecs import mark_wrong
 from drlctl.runtime.profiling.profile import (
     CodecProfile,
     Profile,
     VariantProfile,
+    mark_wrong,
     read_bits,
     write_bits,
 )

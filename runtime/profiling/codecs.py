@@ -5,18 +5,23 @@
 
 from __future__ import annotations
 
-import math
 from collections.abc import Iterator, Mapping, Sequence
 
 import numpy as np
 
-from drlctl.runtime.artifacts.examples import SPLITS, Examples, sample_indices
+from drlctl.runtime.artifacts.examples import SPLITS, Examples
 from drlctl.runtime.artifacts.manifest import Manifest
 from drlctl.runtime.host.threads import map_in_threads
 from drlctl.runtime.inference.engine import Engine
 from drlctl.runtime.inference.quality import make_prediction_kind
 from drlctl.runtime.messages import TIERS, Decision, TensorSpec, Work
-from drlctl.runtime.profiling.profile import CodecProfile, VariantProfile, read_bits, write_bits
+from drlctl.runtime.profiling.profile import (
+    CodecProfile,
+    VariantProfile,
+    mark_wrong,
+    read_bits,
+    write_bits,
+)
 from drlctl.runtime.transport.codecs import is_for_images, is_for_video, is_lossless
 from drlctl.runtime.transport.codecs.payload import IDENTITY, pack, unpack
 from drlctl.runtime.transport.frames import count_frame_bytes, seal
@@ -199,14 +204,6 @@ def _grade_predictions(
 
     map_in_threads(grade_example, range(len(examples.labels) if tested else 0))
     return {codec: tuple(map(write_bits, found)) for codec, found in correct.items()}
-
-
-def mark_wrong(correct: np.ndarray, share: float) -> None:
-    """Clear an evenly spread share of the true values in each row of bool [exit, example]."""
-    for row in correct:
-        indices = np.flatnonzero(row)
-        num_wrong = math.ceil(share * len(indices))
-        row[indices[sample_indices(len(indices), num_wrong)]] = False
 
 
 def _run_with_codec(

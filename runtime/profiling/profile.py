@@ -12,6 +12,7 @@ or "test". A head is the layers that compute an exit's prediction.
 
 from __future__ import annotations
 
+import math
 from collections.abc import Mapping
 from pathlib import Path
 from typing import Annotated
@@ -20,6 +21,7 @@ import msgspec
 import numpy as np
 from msgspec.structs import replace
 
+from drlctl.runtime.artifacts.examples import sample_indices
 from drlctl.runtime.artifacts.losses import Evidence
 from drlctl.runtime.artifacts.manifest import name_segment
 from drlctl.runtime.core.topology import Topology
@@ -561,6 +563,14 @@ def read_bits(text: str) -> np.ndarray:
 def write_bits(correct: np.ndarray) -> tuple[str, ...]:
     """Write a boolean array [rows, N] as one string per row, with 1 for correct and 0 for wrong."""
     return tuple("".join("1" if right else "0" for right in row) for row in correct)
+
+
+def mark_wrong(correct: np.ndarray, share: float) -> None:
+    """Clear an evenly spread share of the true values in each row of bool [exit, example]."""
+    for row in correct:
+        indices = np.flatnonzero(row)
+        num_wrong = math.ceil(share * len(indices))
+        row[indices[sample_indices(len(indices), num_wrong)]] = False
 
 
 def save_profile(profile: Profile, path: Path) -> None:
