@@ -253,16 +253,6 @@ def test_drlctl_stays_close_to_the_rival_on_hard_sites(
     assert play_drlctl(site, seed=1).compute_on_time_percent() >= rival_percent - max_gap
 
 
-def test_a_small_model_does_not_make_a_backend_look_full() -> None:
-    """If it does, 94.8% are on time. One seed varies by a point with the size of any message."""
-    edge = Hardware(0.07, 16, "backend", instances=5, launch_s=0.001)
-    site = SiteSpec(
-        (200,), 0.086, edge, models=(ModelSpec(0.06), ModelSpec(0.48)), num_cameras=0, duration_s=5
-    )
-    percents = [play_drlctl(site, seed=seed).compute_on_time_percent() for seed in (1, 2, 3, 4)]
-    assert fmean(percents) >= 95.5
-
-
 def test_the_http_api_has_room_for_a_high_rate_on_a_long_link() -> None:
     """By Little's law, over 200 requests are pending."""
     site = SiteSpec(

@@ -95,3 +95,12 @@ def test_a_job_that_tests_a_crowded_machine_has_it_to_itself() -> None:
     assert pool.has_room
     pool.start(capacity, 0.01, at_s=2.0)
     assert not pool.has_room
+
+
+def test_a_small_model_does_not_make_a_backend_look_full() -> None:
+    """Its jobs seem to take turns, while those of the large model run in parallel."""
+    pool = WorkerPool()
+    pool.start(make_capacity(8, "backend", num_workers=6, serial_fraction=0.1), 1.0, at_s=0.0)
+    alone_s = pool.estimate_wait_s(0.0, 0, at_s=0.0)
+    pool.start(make_capacity(8, "backend", num_workers=6, serial_fraction=1.0), 0.01, at_s=0.0)
+    assert 0 < pool.estimate_wait_s(0.0, 0, at_s=0.0) < 1.5 * alone_s
