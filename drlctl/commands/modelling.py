@@ -224,7 +224,7 @@ def add_command(
             help=(
                 "A small pretrained image network that becomes the variant `student` of a"
                 " classifier, with a head fitted to the samples. Its classes may be other ones."
-                " FILE.onnx, hf://OWNER/NAME, or a model that you have added."
+                " FILE.onnx, hf://OWNER/NAME, or a model that you have added [default: none]."
             )
         ),
     ] = "",

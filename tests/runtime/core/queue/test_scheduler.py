@@ -8,6 +8,7 @@ import pytest
 from msgspec.structs import replace
 
 from drlctl.runtime.core.events import CancelRun, Instruction, fail_job
+from drlctl.runtime.core.queue.capacity import Capacity
 from drlctl.runtime.core.queue.scheduler import _make_batch_key
 from drlctl.runtime.inference.batching import BatchingConfig
 from drlctl.runtime.inference.providers import CPU
@@ -189,7 +190,8 @@ def test_a_bad_row_of_a_batch_is_not_retried_and_other_sizes_join_no_batch() -> 
     (batch,) = offer(cloud, 1, 2)
     out = cloud.handle(fail_job(batch, "bad_input", "NaN", 1.1))
     assert [each.status for each in sent(out, "down")] == ["bad_input"] * 2
-    assert _make_batch_key(open_manifest(), replace(batch.rows[0], scale=2.0)) is None
+    larger = replace(batch.rows[0], scale=2.0)
+    assert _make_batch_key(open_manifest(), larger, Capacity()) is None
 
 
 def test_a_patient_job_is_not_preempted_for_a_request_that_is_refused() -> None:
