@@ -376,7 +376,7 @@ def _run_on(
             engine.manifest.sum_reference_s(*segment), fixed_fraction, len(inputs)
         )
         return _Ran(engine.run_batch(*segment, inputs), job.exit, reference_s)
-    if engine.manifest.is_text_list(job.variant, job.start, inputs[0]):
+    if job.start < job.stop and engine.manifest.is_text_list(job.variant, job.start, inputs[0]):
         outputs = run_texts(engine, segment, inputs[0])
         return _Ran([outputs], job.exit, engine.manifest.sum_reference_s(*segment))
     response = run_segment(engine, *segment, early=job.early, tensors=inputs[0])

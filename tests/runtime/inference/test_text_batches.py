@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from pathlib import Path
+from unittest.mock import Mock
 
 import numpy as np
 import pytest
@@ -10,12 +11,15 @@ from tokenizers import Tokenizer, models, pre_tokenizers
 
 from drlctl.client.request_inputs import to_input
 from drlctl.runtime.artifacts.text_list import join_rows, split_rows
+from drlctl.runtime.core.events import Run
 from drlctl.runtime.errors import InvalidTensor
 from drlctl.runtime.inference.engine import Engine
 from drlctl.runtime.inference.text_batches import run_texts
 from drlctl.runtime.models.added.spec import add_spec
 from drlctl.runtime.models.build import build_spec
 from drlctl.runtime.models.spec.options import ModelOptions
+from drlctl.runtime.node.workers.compute_worker import ComputeWorker
+from drlctl.runtime.transport.codecs.payload import pack, unpack
 from tests.support.models.onnx_files import write
 
 TEXTS = ["a b", "b", "b b", "a a b a", "a", "b a"]
@@ -51,6 +55,24 @@ def test_each_text_gets_its_own_outputs_at_every_cut(network: str, tmp_path: Pat
         assert manifest.is_text_list("fp32", cut, tensors)
         outputs = run_texts(engine, ("fp32", cut, end, exit), tensors)
         np.testing.assert_allclose(split_rows(outputs), alone, atol=1e-6)
+
+    # A device may only encode the list, without computing a stage.
+    tokens = to_input(TEXTS, manifest).tensors
+    job = Run(
+        request_id=1,
+        model="net",
+        variant="fp32",
+        start=0,
+        stop=0,
+        exit=None,
+        early=(),
+        payload=pack(tokens),
+        codec="compact",
+        slowdown=1.0,
+    )
+    encoded = ComputeWorker({"net": engine}, Mock()).perform(job)
+    assert not encoded.error
+    np.testing.assert_equal(unpack(encoded.payload).tensors, tokens)
 
 
 def test_rows_of_any_rank_survive() -> None:
