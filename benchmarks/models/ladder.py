@@ -61,12 +61,12 @@ class Ladder(NamedTuple):
         return float(np.median([each.cpu_s for each in self.outcomes[option]]))
 
 
-def measure_ladder(model_dir: Path, files: Sequence[Path]) -> Ladder:
+def measure_ladder(model_dir: Path, files: Sequence[Path], codecs: Sequence[str] = ()) -> Ladder:
     """Run all options on each file in turn, so that other load affects them alike."""
     engine = Engine(model_dir)
     manifest = engine.manifest
     single = (name for name, each in (manifest.evidence or {}).items() if len(each.techniques) == 1)
-    options = [*manifest.variants, *filter(is_for_images, single)]
+    options = list(dict.fromkeys((*manifest.variants, *codecs, *filter(is_for_images, single))))
 
     def try_all(file: Path) -> list[Outcome]:
         content = np.fromfile(file, np.uint8)
@@ -121,6 +121,7 @@ def main() -> None:
     parser.add_argument("photos", type=Path, help="a folder of images other than the samples")
     parser.add_argument("models", nargs="+", help="names or folders of added classifiers")
     parser.add_argument("--count", type=int, default=500, help="the most images, drawn at random")
+    parser.add_argument("--codecs", nargs="+", default=(), help="further codecs for images")
     parser.add_argument("--images", type=Path, help="a .csv.gz file for the results of each image")
     arguments = parser.parse_args()
     if arguments.images and len(arguments.models) > 1:
@@ -144,7 +145,8 @@ def main() -> None:
     )
     for model in arguments.models:
         is_folder = (Path(model) / MANIFEST_NAME).exists()
-        ladder = measure_ladder(Path(model) if is_folder else ensure_model(model), files)
+        model_dir = Path(model) if is_folder else ensure_model(model)
+        ladder = measure_ladder(model_dir, files, arguments.codecs)
         for option, outcomes in ladder.outcomes.items():
             cpu_s = ladder.find_median_s(option)
             agreement = float(np.mean(ladder.list_agreements(option)))

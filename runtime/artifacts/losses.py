@@ -35,9 +35,12 @@ A late response is worth more.
 """
 CODEC_SUFFIX = "-codec"
 """Distinguishes the tensor codecs `int8` and `fp16` from the model variants of the same names."""
-FINE_JPEG, FINE_WEBP, COARSE_WEBP = "jpeg75", "webp75", "webp30"
-IMAGE_CODECS = (FINE_JPEG, FINE_WEBP, COARSE_WEBP)
-"""The codecs for images that a build tests. A model uses two of them (`select_image_codecs`)."""
+SHARP_JPEG, FINE_JPEG, FINE_WEBP, COARSE_WEBP = "jpeg90", "jpeg75", "webp75", "webp30"
+IMAGE_CODECS = (SHARP_JPEG, FINE_JPEG, FINE_WEBP, COARSE_WEBP)
+"""The codecs for images that a build tests, from the largest to the smallest.
+
+JPEG encodes four times as fast as WebP, so a slow device needs both formats.
+"""
 MIN_EXAMPLES = 10
 """The fewest examples that must count before graceful degradation may use a technique.
 
@@ -248,12 +251,13 @@ def find_techniques(model: JudgedModel, decision: Decision) -> dict[str, str]:
     return used
 
 
-def select_image_codecs(evidence: dict[str, Evidence] | None) -> tuple[str, str]:
-    """The codecs for images that a model's policy has by default.
+def select_image_codecs(evidence: dict[str, Evidence] | None) -> tuple[str, ...]:
+    """The codecs for images that a model's policy has by default, the smallest last.
 
-    A build keeps the evidence of FINE_WEBP only if it is the better choice for that model.
+    Every model has FINE_JPEG and COARSE_WEBP, and the others if its build has kept their evidence.
     """
-    return (FINE_WEBP if FINE_WEBP in (evidence or {}) else FINE_JPEG), COARSE_WEBP
+    usable = {FINE_JPEG, COARSE_WEBP, *(evidence or ())}
+    return tuple(codec for codec in IMAGE_CODECS if codec in usable)
 
 
 def name_codec(codec: str) -> str:

@@ -84,8 +84,6 @@ def read_ladder(path: Path) -> Ladder:
             for name, values in columns.items()
             if name.endswith(" cpu_s")
         }
-        if "webp75" in times_s:  # a site then does not use it
-            times_s.pop("jpeg75", None)
         full_s = times_s.pop(FULL)
         prefix, times = "", {name: time_s / full_s for name, time_s in times_s.items()}
 

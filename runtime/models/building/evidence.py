@@ -2,8 +2,8 @@
 
 It uses the examples that no calibration has seen.
 
-The choices are each variant with each exit, and with each codec for images. Codecs for tensors are
-measured on the full variant only, and so is H.264, with each example as a key frame. No other
+The choices are each variant with each exit, and with the two smallest codecs for images. The other
+codecs are measured on the full variant only, H.264 with each example as a key frame. No other
 combination is ever offered.
 
 A summary is the compact form of a prediction, such as a class or a list of objects
@@ -188,7 +188,7 @@ def collect_evidence(
         replace(manifest.decide_whole(variant), codec=codec)
         for variant in manifest.variants
         if variant != manifest.full_variant
-        for codec in select_image_codecs(evidence)
+        for codec in select_image_codecs(evidence)[-2:]
     )
     return evidence | _test_choices(engine, manifest, graded, combinations)
 

@@ -1,4 +1,4 @@
-"""The choice of a model's finer codec for images, between JPEG and WebP.
+"""The test of whether a model gets WebP beside JPEG of the same quality.
 
 On photographs, WebP sends 30 % fewer bytes, and changes about as many predictions. But its encoder
 takes four times as long, and networks differ in which of the two they tolerate better.

@@ -81,7 +81,7 @@ def test_a_rung_that_degradation_cannot_use_replaces_none() -> None:
     ],
     ids=["better", "within the noise", "worse", "larger", "slow for this model"],
 )
-def test_webp_replaces_jpeg_only_where_it_pays(
+def test_a_model_gets_webp_only_where_it_pays(
     webp: Evidence, full_s: float, *, is_better: bool
 ) -> None:
     manifest: Any = SimpleNamespace(full_reference_s=full_s)
@@ -89,10 +89,11 @@ def test_webp_replaces_jpeg_only_where_it_pays(
     assert is_webp_better(manifest, evidence, [np.zeros((1, 3, 16, 16), np.uint8)]) == is_better
 
 
-def test_a_model_without_evidence_for_webp75_keeps_jpeg75() -> None:
+def test_a_model_has_the_codecs_that_its_build_has_kept() -> None:
     older = {"jpeg75": measured(0.75), "webp30": measured(0.6)}
     assert select_image_codecs(older) == select_image_codecs(None) == ("jpeg75", "webp30")
-    assert select_image_codecs(older | {"webp75": measured(0.8)}) == ("webp75", "webp30")
+    newer = older | {"webp75": measured(0.8), "jpeg90": measured(0.9), "int8": measured(0.9)}
+    assert select_image_codecs(newer) == ("jpeg90", "jpeg75", "webp75", "webp30")
 
 
 def test_a_scenario_with_the_default_codecs_gets_those_of_the_model() -> None:
@@ -100,7 +101,7 @@ def test_a_scenario_with_the_default_codecs_gets_those_of_the_model() -> None:
         return adopt_image_codecs(load_scenario("camera", settings=settings), evidence).codecs
 
     newer = {"webp75": measured(0.8)}
-    assert adopt(newer) == ("webp75", "webp30")
-    assert adopt(newer, 'lossy.always=["jpeg20"]') == ("webp75", "webp30", "jpeg20")
+    assert adopt(newer) == ("jpeg75", "webp75", "webp30")
+    assert adopt(newer, 'lossy.always=["jpeg20"]') == ("jpeg75", "webp75", "webp30", "jpeg20")
     assert adopt(newer, 'codecs=["jpeg75"]') == ("jpeg75",)
     assert adopt({"jpeg75": measured(0.75)}) == DEFAULT_CODECS
