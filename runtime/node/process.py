@@ -531,7 +531,7 @@ class NodeLoop:
         try:
             if event is not None:
                 self._handle(event)
-            readable = self._sockets.poller.wait(0.0) if event is None else []
+            readable = self._sockets.poller.check_used() if event is None else []
             due_s = self._drain(readable)
         # `run` raises it; the event loop would only log it.
         except Exception as exc:  # noqa: BLE001
@@ -561,7 +561,7 @@ class NodeLoop:
                     self._ended.set_result(None)
                     break
 
-            readable = self._sockets.poller.wait(0.0)  # last, as `Poller.watch` requires
+            readable = self._sockets.poller.check_used()  # last, as `Poller.watch` requires
             if not readable:
                 return due_s
         return -math.inf

@@ -198,11 +198,16 @@ class NodeSockets:
             return False
         if send.target == "down":
             if self.lending is not None and self.lending.has_peer(send.peer):
+                self.poller.note_use(self.lending.router)
                 return self.lending.send(send.peer, frames)
+            self.poller.note_use(self.router)
             return self.router.send(send.peer, frames)
+
         dealer = self._dealers.get((send.target, send.peer))
-        expects_reply = type(send.message) in ANSWERED_AT_ONCE
-        return dealer is not None and dealer.send(frames, expects_reply=expects_reply)
+        if dealer is None:
+            return False
+        self.poller.note_use(dealer)
+        return dealer.send(frames, expects_reply=type(send.message) in ANSWERED_AT_ONCE)
 
     def read(self, endpoint: Endpoint) -> list[Event]:
         """Turn an endpoint's next message or connection change into events.
@@ -224,6 +229,7 @@ class NodeSockets:
             return [] if frames is None else [self._make_event(source, address, frames)]
 
         change = dealer.read_change()
+        self.poller.note_use(dealer)
         found: list[Event] = []
         if change == "closed":  # responses may have arrived before the end
             found += [
@@ -246,12 +252,16 @@ class NodeSockets:
         with_controller = at_s >= self._controller_look_at_s
         if with_controller:
             self._controller_look_at_s = at_s + CONTROLLER_LOOK_S
-        replace_after_s = self.silence_s + REPLACE_AFTER_S
         return [
             ConnectionChanged(source=source, peer=address, change="moving", at_s=at_s)
             for (source, address), dealer in self._dealers.items()
-            if (source == "up" or with_controller) and dealer.look(replace_after_s, at_s)
+            if (source == "up" or with_controller) and self._look(dealer, at_s)
         ]
+
+    def _look(self, dealer: Dealer, at_s: float) -> bool:
+        for endpoint in dealer.endpoints:
+            self.poller.note_use(endpoint)
+        return dealer.look(self.silence_s + REPLACE_AFTER_S, at_s)
 
     def _make_event(
         self, source: Source, peer: bytes, frames: list[Frame]

@@ -719,6 +719,8 @@ class Poller:
         self._items: list[tuple[Any, int]] = []
         """The handles, in the form that `zmq_poll` takes."""
         self._by_handle: dict[object, Endpoint] = {}
+        self._used: dict[Any, int] = {}
+        """The handles that may be readable although the event loop will not tell, as `_items`."""
         self._loop: AbstractEventLoop | None = None
         for endpoint in endpoints:
             self.add(endpoint)
@@ -728,12 +730,13 @@ class Poller:
         """During the block, let an event loop call `on_ready` when an endpoint may be readable.
 
         ZeroMQ's descriptors are edge-triggered, and any use of a socket can consume the edge. So
-        after using one, call `wait` until it returns nothing, before the loop sleeps.
+        after using one, call `note_use`, and `check_used` until it returns nothing, before the loop
+        sleeps.
         """
         self._loop = loop
         self._on_ready = on_ready
         for handle in self._by_handle:
-            loop.add_reader(_get_descriptor(handle), on_ready)
+            loop.add_reader(_get_descriptor(handle), self._on_edge, handle)
         try:
             yield
         finally:
@@ -741,17 +744,38 @@ class Poller:
             for handle in self._by_handle:
                 loop.remove_reader(_get_descriptor(handle))
 
+    def _on_edge(self, handle: object) -> None:
+        self._used[handle] = zmq.POLLIN
+        self._on_ready()
+
+    def note_use(self, endpoint: Endpoint) -> None:
+        """Let the next `check_used` look at this endpoint."""
+        self._used[endpoint.handle] = zmq.POLLIN
+
+    def check_used(self) -> list[Endpoint]:
+        """The readable ones of the endpoints that were used, or that the event loop has reported.
+
+        They are checked again until they are not readable. Each check takes system calls, and a
+        request needs only one of a node's sockets.
+        """
+        if not self._used:
+            return []
+        self._used = dict(zmq.zmq_poll(list(self._used.items()), 0))
+        return list(map(self._by_handle.__getitem__, self._used))
+
     def add(self, endpoint: Endpoint) -> None:
         """Start waiting for this endpoint."""
+        self.note_use(endpoint)
         self._items.append((endpoint.handle, zmq.POLLIN))
         self._by_handle[endpoint.handle] = endpoint
         if self._loop is not None:
-            self._loop.add_reader(_get_descriptor(endpoint.handle), self._on_ready)
+            self._loop.add_reader(_get_descriptor(endpoint.handle), self._on_edge, endpoint.handle)
 
     def remove(self, endpoint: Endpoint) -> None:
         """Stop waiting for this endpoint."""
         self._items.remove((endpoint.handle, zmq.POLLIN))
         del self._by_handle[endpoint.handle]
+        self._used.pop(endpoint.handle, None)
         if self._loop is not None:
             self._loop.remove_reader(_get_descriptor(endpoint.handle))
 
