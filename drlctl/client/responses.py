@@ -19,7 +19,7 @@ from drlctl.runtime.core.placement import describe_placement
 from drlctl.runtime.errors import DrlctlError, InvalidInput, MalformedMessage, PeerLost
 from drlctl.runtime.inference.boxes import find_objects
 from drlctl.runtime.inference.own_inputs import is_channels_last
-from drlctl.runtime.inference.predictions import read_class_probabilities
+from drlctl.runtime.inference.predictions import list_best_classes, read_class_probabilities
 from drlctl.runtime.media.images import Frame
 from drlctl.runtime.messages import ANSWERED, Decision, Outcome, Status
 from drlctl.runtime.messages.common import OmittedOutputs, WantsObjects
@@ -269,7 +269,7 @@ def read_response(
         response = InferenceResponse(
             prediction=None if outcome.prediction is None else manifest.classes[outcome.prediction],
             confidence=outcome.confidence,
-            classes=_list_most_likely(outputs, manifest) if has_outputs else (),
+            classes=_list_most_likely(outputs, manifest, outcome) if has_outputs else (),
             objects=_read_objects(outputs, manifest, sent, has_objects) if has_boxes else (),
             tensors={} if has_objects else _name_outputs(outputs, manifest, omitted),
             placement=sent.image_size and _place_image(manifest.frame, *sent.image_size),
@@ -321,17 +321,19 @@ def _describe_tiers(
     return describe_placement(carried_out, exit_ends, is_on_neighbour=is_on_neighbour)
 
 
-def _list_most_likely(outputs: Sequence[np.ndarray], manifest: Manifest) -> tuple[ClassScore, ...]:
+def _list_most_likely(
+    outputs: Sequence[np.ndarray], manifest: Manifest, outcome: Outcome
+) -> tuple[ClassScore, ...]:
     """The classes or labels of a response, the most likely first."""
+    if outcome.confidence is not None:
+        found = list_best_classes(manifest, outputs, outcome.confidence, NUM_CLASSES)
+        return tuple([ClassScore(manifest.classes[index], share) for index, share in found])
+
     probabilities = read_class_probabilities(manifest, outputs)
-    if probabilities is None:
+    if probabilities is None or manifest.prediction_type != LABELS:
         return ()
 
-    if manifest.prediction_type == LABELS:
-        count = int(np.count_nonzero(probabilities >= MIN_LABEL_PROBABILITY))
-    else:
-        count = NUM_CLASSES
-
+    count = int(np.count_nonzero(probabilities >= MIN_LABEL_PROBABILITY))
     best = (-probabilities).argsort(kind="stable")[:count]
     names = map(manifest.classes.__getitem__, best.tolist())
     return tuple(map(ClassScore, names, probabilities[best].tolist()))

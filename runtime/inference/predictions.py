@@ -15,7 +15,7 @@ from collections.abc import Sequence
 import numpy as np
 
 from drlctl.runtime.artifacts.manifest import Manifest
-from drlctl.runtime.artifacts.reading import BOXES, CLASS, LABELS, TENSORS
+from drlctl.runtime.artifacts.reading import BOXES, CLASS, LABELS, LOGITS, TENSORS
 from drlctl.runtime.artifacts.tensor_types import TEXT
 from drlctl.runtime.artifacts.text_list import has_list_form
 from drlctl.runtime.messages.common import OmittedOutputs
@@ -117,12 +117,20 @@ def read_class_probabilities(
 
     None for another kind of prediction, and for a batch of several inputs.
     """
+    scores = _read_scores(manifest, outputs)
+    if scores is None:
+        return None
+    return manifest.reading.to_probabilities(scores, manifest.prediction_type)
+
+
+def _read_scores(manifest: Manifest, outputs: Sequence[np.ndarray]) -> np.ndarray | None:
+    """The model's scores of one input's classes or labels, [C], or [1] if it is binary."""
     if manifest.prediction_type not in (CLASS, LABELS) or not manifest.classes:
         return None
     scores = outputs[manifest.reading.outputs[0]]
     if scores.size != (1 if manifest.reading.is_binary else len(manifest.classes)):
         return None
-    return manifest.reading.to_probabilities(scores.reshape(-1), manifest.prediction_type)
+    return scores.ravel()
 
 
 def find_best_class(manifest: Manifest, outputs: Sequence[np.ndarray]) -> tuple[int, float] | None:
@@ -130,10 +138,40 @@ def find_best_class(manifest: Manifest, outputs: Sequence[np.ndarray]) -> tuple[
 
     None for other predictions, also multi-label ones, and for a batch.
     """
-    if manifest.prediction_type != CLASS:
+    scores = _read_scores(manifest, outputs)
+    if scores is None or manifest.prediction_type != CLASS:
         return None
-    probabilities = read_class_probabilities(manifest, outputs)
-    if probabilities is None:
-        return None
-    best = int(probabilities.argmax())
-    return best, float(probabilities[best])
+
+    values = manifest.reading.expand_scores(scores)
+    best = int(values.argmax())
+    if manifest.reading.scores != LOGITS:
+        return best, values.item(best)
+    values -= values.item(best)
+    return best, 1 / float(np.add.reduce(np.exp(values, out=values)))
+
+
+def list_best_classes(
+    manifest: Manifest, outputs: Sequence[np.ndarray], confidence: float, count: int
+) -> list[tuple[int, float]]:
+    """The most likely classes with their probabilities. Of equal ones, the first comes first.
+
+    `confidence` is that of `find_best_class`. The other probabilities follow from it, without
+    another softmax.
+    """
+    scores = _read_scores(manifest, outputs)
+    if scores is None:
+        return []
+
+    values = manifest.reading.expand_scores(scores)
+    found: dict[int, float] = {}
+    while len(found) < min(count, len(values)):
+        index = int(values.argmax())
+        if index in found:  # only impossible classes are left
+            index = next(each for each in range(len(values)) if each not in found)
+        found[index] = values.item(index)
+        values[index] = -math.inf
+
+    if manifest.reading.scores != LOGITS:
+        return list(found.items())
+    largest = max(found.values())
+    return [(index, confidence * math.exp(logit - largest)) for index, logit in found.items()]

@@ -4,6 +4,7 @@ assumed.
 
 from __future__ import annotations
 
+import itertools
 import json
 from pathlib import Path
 from typing import Any
@@ -16,6 +17,7 @@ from drlctl.runtime.inference.engine import Engine
 from drlctl.runtime.inference.predictions import (
     find_best_class,
     is_prediction,
+    list_best_classes,
     read_class_probabilities,
 )
 from drlctl.runtime.models.added.description import describe
@@ -168,6 +170,25 @@ def test_an_impossible_class_may_have_minus_infinity(tmp_path: Path) -> None:
         for value in (-np.inf, np.inf, np.nan)
     ]
     assert valid == [True, False, False]
+
+
+@pytest.mark.slow
+def test_the_best_classes_are_those_of_a_sorted_softmax(tmp_path: Path) -> None:
+    manifest = add(classifier(tmp_path), **PLAIN).manifest
+    for logits in itertools.product([-np.inf, -200, 0.5, 3], repeat=3):
+        outputs = [np.float32([logits])]
+        if not is_prediction(manifest, "fp32", 0, outputs):
+            continue
+        probabilities = read_class_probabilities(manifest, outputs)
+        best = find_best_class(manifest, outputs)
+        assert probabilities is not None
+        assert best is not None
+
+        found = list_best_classes(manifest, outputs, best[1], 5)
+        assert found[0] == best
+        assert [index for index, _ in found] == (-probabilities).argsort(kind="stable").tolist()
+        assert [share for _, share in found] == pytest.approx(sorted(probabilities)[::-1])
+        assert list_best_classes(manifest, outputs, best[1], 2) == found[:2]
 
 
 def test_options_for_images_do_not_vanish_with_arrays(tmp_path: Path) -> None:
