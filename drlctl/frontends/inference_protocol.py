@@ -23,6 +23,7 @@ import json
 import math
 import re
 from collections.abc import Iterable, Mapping, Sequence
+from functools import cache
 from typing import Annotated, Any, Literal, NamedTuple
 
 import msgspec
@@ -47,6 +48,10 @@ Only the size of a request really limits a batch.
 _TEXT_OR_NOT_FINITE = re.compile(rb'"(?:[^"\\]++|\\.)*+"?|(NaN|-?Infinity)')
 """Matches a JSON string, so that its content is skipped, or as group 1 a bare NaN or Infinity."""
 _Float = float | Literal["NaN", "Infinity", "-Infinity"] | None
+_NUMBER_TYPES = {"f": list[_Float], "b": list[bool], "i": list[int], "u": list[int]}
+_NUMBERS = {kind: msgspec.json.Decoder(values) for kind, values in _NUMBER_TYPES.items()}
+"""The kind of a numpy dtype -> the decoder of its values. Making one takes longer than using it."""
+_TEXTS, _VALUES = msgspec.json.Decoder(list[str]), msgspec.json.Decoder(list[Any])
 
 Parameters = Annotated[dict[str, str | bool | int | float], msgspec.Meta(max_length=64)]
 _Extent = Annotated[int, msgspec.Meta(ge=0, le=MAX_TENSOR_BYTES)]
@@ -83,6 +88,9 @@ class InferenceRequest(msgspec.Struct, frozen=True):
     id: str | None = None
     parameters: Parameters | None = None
     outputs: Annotated[list[_WantedOutput], msgspec.Meta(max_length=64)] | None = None
+
+
+_REQUESTS = msgspec.json.Decoder(InferenceRequest)
 
 
 class EncodedOutputs(NamedTuple):
@@ -163,7 +171,7 @@ def read_request(
 
     `binary`: what follows the JSON. Raises InvalidInput.
     """
-    request = _decode(_quote_not_finite(bytes(text)), InferenceRequest, "the request")
+    request = _decode(_quote_not_finite(bytes(text)), _REQUESTS, "the request")
     _check_outputs(request, manifest)
     names = [given.name for given in request.inputs]
     _check_input_names(names, manifest)
@@ -314,7 +322,7 @@ def _read_file(given: _Input, binary: memoryview | None) -> bytes:
     In JSON, the element is in Base64.
     """
     if binary is None:
-        files = _decode(given.data, list[str], f"input {given.name!r}")
+        files = _decode(given.data, _TEXTS, f"input {given.name!r}")
     else:
         files = _split_elements(binary, MAX_BATCH_SIZE)
     if len(files) != 1 or math.prod(given.shape) != 1:
@@ -336,7 +344,7 @@ def _read_json_texts(given: _Input) -> list[Any]:
     text = bytes(given.data)
     if text.count(b"[") + text.count(b"{") > 2 * MAX_TEXTS:  # each would take 60 bytes
         raise ValueError("it has too many brackets; send it as binary data")
-    values = _decode(text, list[Any], f"input {given.name!r}")
+    values = _decode(text, _VALUES, f"input {given.name!r}")
     while values and all(isinstance(row, list) for row in values):
         values = [value for row in values for value in row]
     return values
@@ -350,15 +358,7 @@ def _read_json_numbers(given: _Input, dtype: np.dtype[Any]) -> np.ndarray:
     flat = b"[%b]" % bytes(given.data).translate(None, b"[]").strip(b", ")
     # Each number is an object at first.
     check_free_memory(f"input {given.name!r}", 40 * flat.count(b","))
-    kind: object
-    if dtype.kind == "f":
-        kind = list[_Float]
-    elif dtype.kind == "b":
-        kind = list[bool]
-    else:
-        kind = list[int]
-
-    values = _decode(flat, kind, f"input {given.name!r}")
+    values = _decode(flat, _NUMBERS[dtype.kind], f"input {given.name!r}")
     with np.errstate(over="raise"):
         return np.array(values, dtype)
 
@@ -391,9 +391,11 @@ def _split_elements(binary: memoryview, max_elements: int = MAX_TEXTS) -> list[b
     return elements
 
 
-def _decode(text: bytes | memoryview | msgspec.Raw, kind: Any, what: str) -> Any:
+def _decode(
+    text: bytes | memoryview | msgspec.Raw, decoder: msgspec.json.Decoder[Any], what: str
+) -> Any:
     try:
-        return msgspec.json.decode(text, type=kind)
+        return decoder.decode(text)
     except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError) as exc:
         raise InvalidInput(f"{what} does not follow the Open Inference Protocol: {exc}") from exc
 
@@ -423,7 +425,7 @@ def encode_outputs(
         if parameters.classification:
             tensor = _classify(tensor, wanted.name, parameters.classification, manifest)
 
-        datatype = BYTES if tensor.dtype.kind == "U" else DATATYPE_NAMES[tensor.dtype.name]
+        datatype = BYTES if tensor.dtype.kind == "U" else _name_datatype(tensor.dtype)
         described: dict[str, object] = {
             "name": wanted.name,
             "datatype": datatype,
@@ -436,6 +438,12 @@ def encode_outputs(
             described["data"] = _to_json_data(tensor, as_triton=request is not None)
         encoded.described.append(described)
     return encoded
+
+
+@cache
+def _name_datatype(dtype: np.dtype[Any]) -> str:
+    """The protocol's name of a type of numbers. numpy computes its own name anew each time."""
+    return DATATYPE_NAMES[dtype.name]
 
 
 def _wants_binary_outputs(request: InferenceRequest | None) -> bool:

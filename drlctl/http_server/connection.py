@@ -17,6 +17,7 @@ import time
 from collections import Counter, deque
 from collections.abc import AsyncGenerator, Awaitable, Callable, Mapping
 from contextlib import aclosing, suppress
+from functools import lru_cache
 from http.client import responses
 from itertools import chain
 from typing import Any
@@ -358,19 +359,16 @@ class HttpConnection(asyncio.BufferedProtocol):
             self.abort()
             raise ValueError("the client sends requests faster than it reads the responses")
 
-        url = httptools.parse_url(bytes(self._url))
-        if (
-            len(url.path) > MAX_PATH_BYTES
-            or sum(map(len, chain([self._url], *self._headers))) > MAX_HEADER_BYTES
-        ):
-            raise ValueError("the path or the headers are too long")
+        if sum(map(len, chain([self._url], *self._headers))) > MAX_HEADER_BYTES:
+            raise ValueError("the headers are too long")
 
+        path, query = _split_url(bytes(self._url))
         headers = dict(reversed(self._headers))
         request = HttpRequest(
             connection=self,
             method=self._parser.get_method().decode("ascii"),
-            path=unquote(url.path.decode("ascii")),
-            query=(url.query or b"").decode("latin-1"),
+            path=path,
+            query=query,
             headers=headers,
             keeps_alive=self._parser.should_keep_alive()
             and self._parser.get_http_version() == "1.1",
@@ -540,6 +538,15 @@ class HttpConnection(asyncio.BufferedProtocol):
         """Close the connection at once, and drop its unsent data."""
         self._connections.discard(self)
         self._transport.abort()
+
+
+@lru_cache(maxsize=16)
+def _split_url(url: bytes) -> tuple[str, str]:
+    """A URL's decoded path, and its query. Raises ValueError and HttpParserError."""
+    parts = httptools.parse_url(url)
+    if len(parts.path) > MAX_PATH_BYTES:
+        raise ValueError("the path is too long")
+    return unquote(parts.path.decode("ascii")), (parts.query or b"").decode("latin-1")
 
 
 def _report_delivery(request: HttpRequest) -> None:

@@ -63,6 +63,7 @@ _LAST_DATA_FORMAT = struct.Struct("=52xI")
 """The same for `tcpi_last_data_recv`, in milliseconds."""
 _SO_TIMESTAMPNS, _TIMESTAMP_FORMAT = 35, struct.Struct("ll")
 """Linux's option for the wall-clock time of a packet's arrival, and its `struct timespec`."""
+_PEEK_NOW = int(socket.MSG_PEEK | socket.MSG_DONTWAIT) if sys.platform == "linux" else 0
 MAX_SPREAD_S = 0.5
 """The longest time between the first and the last unread packet that is believed."""
 
@@ -225,8 +226,11 @@ def measure_unread_s(fd: int) -> float:
     Their timestamp is precise, but wrong if the wall clock has been set since. The age of the
     newest data is only as precise as the kernel's tick, but safe, so it limits the error.
     """
-    (newest_ms,) = _read_info(fd, _LAST_DATA_FORMAT)
     oldest_s = _peek_age_s(fd)
+    if oldest_s is not None and 0 <= oldest_s <= MAX_SPREAD_S:
+        return oldest_s
+
+    (newest_ms,) = _read_info(fd, _LAST_DATA_FORMAT)
     if oldest_s is not None and 0 <= oldest_s <= newest_ms / 1000 + MAX_SPREAD_S:
         return oldest_s
     return newest_ms / 1000
@@ -238,7 +242,7 @@ def _peek_age_s(fd: int) -> float | None:
 
     connection = socket.SocketType(socket.AF_INET, socket.SOCK_STREAM, 0, fd)
     try:
-        _, stamps, _, _ = connection.recvmsg(1, 64, socket.MSG_PEEK | socket.MSG_DONTWAIT)
+        _, stamps, _, _ = connection.recvmsg(1, 64, _PEEK_NOW)
     except OSError:  # there are no data
         return None
     finally:

@@ -21,9 +21,8 @@ import asyncio
 import re
 import time
 import zlib
-from collections.abc import AsyncIterator, Callable, Iterator, Mapping
+from collections.abc import AsyncIterator, Callable, Mapping
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import contextmanager
 from functools import lru_cache, partial
 from typing import Any
 from urllib.parse import parse_qsl
@@ -144,7 +143,7 @@ class InferenceApi:
                 device = self.device
             if match is None or device is None:
                 return self._describe(request.method, path, match)
-            with _count_hang_up(device, request):
+            with _HangUpCounter(device, request):
                 await self._receive(request, body)
             if self._num_unanswered >= MAX_UNANSWERED and not device.make_room():
                 raise _Refusal(503, f"{MAX_UNANSWERED} requests are in flight")
@@ -307,7 +306,7 @@ async def _infer(
     lag_s = request.connection.measure_lag_s(request)
     # A release may replace the version while a thread prepares the input.
     for _ in range(1 + MAX_REPEATS):
-        with _count_hang_up(device, request):
+        with _HangUpCounter(device, request):
             asked, prepared = await _prepare(device, path, request, body)
 
         replier = Replier(request, prepared, asked, device.confirm)
@@ -324,14 +323,18 @@ async def _infer(
     return written or await replier.build(outcome, outputs)
 
 
-@contextmanager
-def _count_hang_up(device: LocalDevice, request: HttpRequest) -> Iterator[None]:
-    """Count a client that hangs up during the block, before the device knows of its request."""
-    try:
-        yield
-    except asyncio.CancelledError:
-        device.count_cancellation(time.perf_counter() - request.began_at_s)
-        raise
+class _HangUpCounter(msgspec.Struct):
+    """Counts a client that hangs up during the block, before the device knows of its request."""
+
+    device: LocalDevice
+    request: HttpRequest
+
+    def __enter__(self) -> None:
+        return
+
+    def __exit__(self, _kind: object, error: BaseException | None, _traceback: object) -> None:
+        if isinstance(error, asyncio.CancelledError):
+            self.device.count_cancellation(time.perf_counter() - self.request.began_at_s)
 
 
 def _postpone_timeout(submit: Submit, request: HttpRequest) -> Submit:

@@ -22,7 +22,7 @@ from typing import NamedTuple
 from drlctl.runtime.artifacts.manifest import Manifest
 from drlctl.runtime.core.estimator import assume_downlink
 from drlctl.runtime.core.machine import NodeMachine
-from drlctl.runtime.core.node_spec import CLOUD, DEVICE, EDGE
+from drlctl.runtime.core.node_spec import CLOUD, DEVICE, EDGE, HostedModel, Plan
 from drlctl.runtime.core.peers.connection import Connection
 from drlctl.runtime.core.request import Attempt, Request
 from drlctl.runtime.messages import TIERS, Decision
@@ -118,10 +118,18 @@ class BaselineEstimator:
         self._uplink = VirtualQueue()
         self._server = VirtualQueue()
         self._downlink = VirtualQueue()
+        self._plans: dict[tuple[str, int], Plan] = {}
+        """By model version and tier."""
 
     def judge(self, request: Request) -> BaselinesOnTime:
         """Pass a request that has just arrived through the queues of both baselines."""
         return BaselinesOnTime(self._run_on_device(request), self._run_on_server(request))
+
+    def _find_plan(self, hosted: HostedModel, tier: int) -> Plan:
+        key = hosted.version, tier
+        if key not in self._plans:
+            self._plans[key] = hosted.plan(decide_baseline(hosted.manifest, tier))
+        return self._plans[key]
 
     def _run_on_device(self, request: Request) -> bool:
         if self._node.is_sick:
@@ -130,7 +138,7 @@ class BaselineEstimator:
         at_s = request.arrived_at_s
         hosted = request.hosted
         scheduler = self._node.scheduler
-        plan = hosted.plan(decide_baseline(hosted.manifest, DEVICE))
+        plan = self._find_plan(hosted, DEVICE)
         compute_s = scheduler.estimate_s(request, plan, at_s)
         if self._device.find_start_s(at_s) + compute_s > request.due_at_s:
             return False
@@ -152,7 +160,7 @@ class BaselineEstimator:
         at_s = request.arrived_at_s
         hosted = request.hosted
         estimator = self._node.pipeline.estimator
-        plan = hosted.plan(decide_baseline(hosted.manifest, tier))
+        plan = self._find_plan(hosted, tier)
         response_bytes = estimator.sizes.estimate_response_bytes(request)
         link = assume_downlink(up.view_link(at_s), response_bytes)
         upload_s = (request.input_bytes + HEADER_BYTES) / link.rate_bytes_per_s
