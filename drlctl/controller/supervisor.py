@@ -25,6 +25,7 @@ from __future__ import annotations
 import itertools
 import math
 import time
+from collections import Counter
 from collections.abc import Collection, Sequence
 
 import msgspec
@@ -448,6 +449,9 @@ class Supervisor:
         """
         report = device.report
         origins = report.origins_by_id
+        versions = {origin.observation.version for origin in report.origins}
+        speeds = {version: read_reported_speeds(report.nodes, version) for version in versions}
+        decided = Counter[tuple[str, str]]()
         recorded: list[Recorded] = []
         for ended in report.ended:
             origin = origins.get(ended.request_id)
@@ -456,17 +460,26 @@ class Supervisor:
                 self.history.add(device.name, ended, shown_cost, neighbours=report.neighbour_names)
                 continue
 
-            record = self._count_observed_request(device, ended, origin)
+            if ended.decision is not None:
+                decided[ended.decided_by, origin.reason] += 1
+            own_speeds = speeds[origin.observation.version]
+            record = self._count_observed_request(device, ended, origin, own_speeds)
             if record is not None:
                 recorded.append(record)
 
+        for labels, number in decided.items():
+            self._metrics.decisions.labels(*labels).inc(number)
         if recorded:  # the requests that the device has omitted came before the first one
             recorded[0] = replace(recorded[0], num_omitted=report.num_omitted)
         if self._recorder is not None:
             self._recorder.add(recorded)
 
     def _count_observed_request(
-        self, device: ReportingDevice, ended: Ended, origin: DecisionOrigin
+        self,
+        device: ReportingDevice,
+        ended: Ended,
+        origin: DecisionOrigin,
+        speeds: dict[Tier, TierSpeed],
     ) -> Recorded | None:
         """Pass a request that has an origin to the canary, the metrics and the dashboard.
 
@@ -481,12 +494,8 @@ class Supervisor:
                 loaded = candidate.loaded
 
         cost, shown_cost = self._measure_cost(ended, loaded)
-        if ended.decision is not None:
-            self._metrics.decisions.labels(ended.decided_by, origin.reason).inc()
-
         report = device.report
         observation = origin.observation
-        speeds = read_reported_speeds(report.nodes, observation.version)
         policy = loaded.find_policy(origin)
         neighbours = report.neighbour_names
         seen_speeds = speeds
