@@ -46,7 +46,7 @@ from drlctl.runtime.core.events import Event, Instruction
 from drlctl.runtime.core.permissions import Permissions
 from drlctl.runtime.core.policy import Fallback, PolicyStore
 from drlctl.runtime.errors import DrlctlError, InvalidImage, PeerLost, SystemFailure
-from drlctl.runtime.host.event_loop import make_event_loop
+from drlctl.runtime.host.event_loop import Alarm, make_event_loop
 from drlctl.runtime.host.job_thread import JobThread
 from drlctl.runtime.host.limits import read_peak_memory_bytes
 from drlctl.runtime.host.logs import configure, log_state
@@ -180,7 +180,6 @@ class NodeLoop:
         self._speeds_at_s = -math.inf
         self._has_worked = False
         """Whether a job has begun or ended since the speeds were read at `_speeds_at_s`."""
-        self._timer: asyncio.Handle | None = None
         self._frontend_peer = secrets.token_bytes(16)
         """The frontend's id among the peers.
 
@@ -389,6 +388,7 @@ class NodeLoop:
                     return
 
             self._loop = loop
+            self._alarm = Alarm(loop, self._step)
             self._ended: asyncio.Future[None] = loop.create_future()
             self._workers.attach(loop, self._take_from_worker)
             first_tick = events.Tick(at_s=time.perf_counter(), speeds=self._workers.status.speeds)
@@ -538,11 +538,7 @@ class NodeLoop:
             self._ended.set_exception(exc)
             return
 
-        if self._timer is not None:
-            self._timer.cancel()
-        wait_s = max(0.0, due_s - time.perf_counter())
-        wait_ms = math.ceil(wait_s * 1000)
-        self._timer = self._loop.call_later(wait_ms / 1000, self._step)
+        self._alarm.set(due_s)
 
     def _drain(self, readable: list[Endpoint]) -> float:
         """Handle events until none is left, or for MAX_ROUNDS.
