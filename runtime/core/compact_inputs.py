@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import math
 from dataclasses import dataclass
+from functools import lru_cache
 from typing import NamedTuple
 
 from drlctl.runtime.core.node_spec import CLOUD
@@ -72,11 +73,10 @@ class CompactForecasts:
 
     def forecast(self, request: Request) -> CompactForecast:
         """The forecast for a request's input."""
-        specs = _list_specs(request)
-        num_values = max(1, sum(map(count_elements, specs)))
-        rates = self._rates.get(_classify(request))
+        num_values, guessed = _guess_rates(_list_specs(request))
+        rates = self._rates.get(_classify(request)) if self._rates else None
         if rates is None or request.arrived_at_s > rates.measured_at_s + FORGET_S:
-            rates = _guess_rates(specs, num_values)
+            rates = guessed
         encode_s = rates.encode_s * num_values * self.slowdown
         return CompactForecast(round(rates.num_bytes * num_values), encode_s)
 
@@ -130,7 +130,11 @@ def _classify(request: Request) -> _Kind:
     return request.hosted.key, request.is_file, specs[0].dtype if specs else ""
 
 
-def _guess_rates(specs: tuple[TensorSpec, ...], num_values: int) -> _Rates:
+@lru_cache(maxsize=32)
+def _guess_rates(specs: tuple[TensorSpec, ...]) -> tuple[int, _Rates]:
+    """The number of values in these tensors, and the rates before any measurement."""
+    num_values = max(1, sum(map(count_elements, specs)))
     if all(len(spec.shape) == 4 for spec in specs):
-        return _Rates(FIRST_BYTES_PER_COLOUR, FIRST_S_PER_VALUE)
-    return _Rates(FIRST_SHARE * sum(map(count_raw_bytes, specs)) / num_values, FIRST_S_PER_VALUE)
+        return num_values, _Rates(FIRST_BYTES_PER_COLOUR, FIRST_S_PER_VALUE)
+    num_bytes = FIRST_SHARE * sum(map(count_raw_bytes, specs)) / num_values
+    return num_values, _Rates(num_bytes, FIRST_S_PER_VALUE)

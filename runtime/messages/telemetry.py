@@ -101,7 +101,10 @@ class Speed(msgspec.Struct, frozen=True, array_like=True):
         """
         if variant in self.absent:
             return MAX_SLOWDOWN
-        return dict(self.slowdowns).get(variant, self.slowdown)
+        for name, slowdown in self.slowdowns:
+            if name == variant:
+                return slowdown
+        return self.slowdown
 
     def find_parts_factor(self, variant: str, *, is_whole: bool) -> float:
         """The further factor on the time of a segment.

@@ -312,10 +312,10 @@ class RequestFlow:
             is_at_risk = False
             if isinstance(signal, Attempt):
                 result = self._validate(request, signal)
+                if _is_final(request, signal):
+                    return result
                 if isinstance(result, Response):
                     self._keep_best(request, signal)
-                elif _is_rejected_input(result):
-                    return result
                 else:
                     failure, is_at_risk = result, True
             else:
@@ -507,6 +507,13 @@ def _split_off_cascade(attempt: Attempt) -> Plan | None:
         return None
     attempt.plan = attempt.request.hosted.plan(replace(plan.decision, first=None))
     return plan
+
+
+def _is_final(request: DeviceRequest, attempt: Attempt) -> bool:
+    """Return whether no other attempt can do better than this one, which has ended."""
+    if isinstance(attempt.end, Failed):
+        return _is_rejected_input(attempt.end)
+    return request.kept is None and not attempt.plan.losses
 
 
 def _is_rejected_input(failure: Failed) -> bool:
