@@ -378,7 +378,7 @@ def _from_colours(frame: np.ndarray, manifest: Manifest, *, bgr: bool) -> Reques
 
     It is resized without copies at its full size.
     """
-    pixels = put_channels_first(manifest.frame.fit(frame))
+    pixels = manifest.frame.fit_planes(frame)
     if bgr:
         pixels = pixels[::-1]
     height, width = frame.shape[:2]

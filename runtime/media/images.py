@@ -26,6 +26,7 @@ from PIL import ExifTags, GifImagePlugin, Image, ImageOps, UnidentifiedImageErro
 
 from drlctl.runtime.errors import InvalidConfig, InvalidDataset, InvalidImage
 from drlctl.runtime.host.limits import check_free_memory
+from drlctl.runtime.media.opencv_resize import Box, resize_like_opencv
 from drlctl.runtime.media.plain_jpeg import decode_plain, read_plain_size
 from drlctl.runtime.storage.files import get_cache_dir, list_visible
 
@@ -79,8 +80,6 @@ _ROUNDING_ERROR = 1e-6
 """Added before a length is rounded down, so that 223.99999999 counts as 224."""
 _MAX_CROPPED = 8
 """An image is resized as a whole if it then has at most this multiple of the frame's pixels."""
-_BAND_ROWS = 16
-"""Rows that are resized together. Their intermediate values stay in the processor's cache."""
 _DEEP = frozenset({"I", "I;16", "I;16B", "I;16L"})
 """Pillow's modes for greyscale with 16 bits. It also uses the 32-bit mode "I" for them."""
 _GREY = frozenset({"1", "L", "LA"}) | _DEEP
@@ -319,22 +318,18 @@ class Frame(NamedTuple):
         """
         width, height = image.size if isinstance(image, Image.Image) else image.shape[1::-1]
         placed = placed or self.place(width, height)
-        # The part inside the frame has `size` and starts at (left, top) in the resized image. In
-        # the original it is x1, y1, x2, y2.
-        size = min(self.width, placed.width), min(self.height, placed.height)
-        left = max(0, -placed.left)
-        top = max(0, -placed.top)
-        x1, x2 = (x * width / placed.width for x in (left, left + size[0]))
-        y1, y2 = (y * height / placed.height for y in (top, top + size[1]))
         if self.spec.interpolation == "opencv" and placed[:2] != (width, height):
-            return self._pad(_resize_like_opencv(np.asarray(image), size, (x1, y1, x2, y2)), placed)
+            planes = [
+                Image.fromarray(plane) for plane in self.fit_planes(np.asarray(image), placed)
+            ]
+            return planes[0] if len(planes) == 1 else Image.merge("RGB", planes)
 
+        size, box = self._find_seen_part(placed, width, height)
         pillow_image = image if isinstance(image, Image.Image) else Image.fromarray(image)
         if placed.width * placed.height > _MAX_CROPPED * self.width * self.height:
-            return self._pad(
-                pillow_image.resize(size, self.spec.resampling, (x1, y1, x2, y2)), placed
-            )
+            return self._pad(pillow_image.resize(size, self.spec.resampling, box), placed)
 
+        left, top = max(0, -placed.left), max(0, -placed.top)
         whole = pillow_image.resize(
             placed[:2], self.spec.resampling
         )  # as torchvision and transformers do; resizing a part gives other values
@@ -342,6 +337,31 @@ class Frame(NamedTuple):
             whole if whole.size == size else whole.crop((left, top, left + size[0], top + size[1])),
             placed,
         )
+
+    def fit_planes(self, pixels: np.ndarray, placed: Placement | None = None) -> np.ndarray:
+        """Like `fit`, from uint8 [H, W] or [H, W, 3] to a new array, uint8 [C, H, W]."""
+        if self.spec.interpolation != "opencv":
+            return put_channels_first(self.fit(pixels, placed)).copy()
+
+        height, width = pixels.shape[:2]
+        placed = placed or self.place(width, height)
+        size, box = self._find_seen_part(placed, width, height)
+        left, top = max(0, placed.left), max(0, placed.top)
+
+        shape = (math.prod(pixels.shape[2:]), self.height, self.width)
+        planes = np.full(shape, self.spec.padding, np.uint8)
+        resize_like_opencv(pixels, box, planes[:, top : top + size[1], left : left + size[0]])
+        return planes
+
+    def _find_seen_part(
+        self, placed: Placement, width: int, height: int
+    ) -> tuple[tuple[int, int], Box]:
+        """The size of the resized image's part inside the frame, and its place in the original."""
+        size = min(self.width, placed.width), min(self.height, placed.height)
+        left, top = max(0, -placed.left), max(0, -placed.top)
+        x1, x2 = (x * width / placed.width for x in (left, left + size[0]))
+        y1, y2 = (y * height / placed.height for y in (top, top + size[1]))
+        return size, (x1, y1, x2, y2)
 
     def _pad(self, image: Image.Image, placed: Placement) -> Image.Image:
         if image.size == (self.width, self.height):
@@ -365,65 +385,6 @@ class Frame(NamedTuple):
         """Let Pillow decode a JPEG file at 1/2, 1/4 or 1/8 of its resolution, if that is enough."""
         if (needed := self.compute_needed_share(*image.size)) < 1:
             image.draft(None, (math.ceil(image.width * needed), math.ceil(image.height * needed)))
-
-
-def _resize_like_opencv(
-    values: np.ndarray, size: tuple[int, int], box: tuple[float, float, float, float]
-) -> Image.Image:
-    """Resize a part of an image as cv2.INTER_LINEAR does.
-
-    That is bilinear interpolation between the four nearest pixels.
-
-    Source of the integer arithmetic, with weights of 11 bits: `VResizeLinear` in OpenCV's
-    resize.cpp. With floats, about one value in eight would differ from OpenCV's.
-    """
-    height, width = values.shape[:2]
-    # [H, W * C], because numpy is slow along an axis of three channels.
-    lines = values.reshape(height, -1)
-    channels = lines.shape[1] // width
-
-    # `size` is the new (width, height), and `box` the part's x1, y1, x2, y2. For the left
-    # neighbours, and perhaps the right ones: their places in a line and their weights, each
-    # [new width * C].
-    columns = [
-        ((indices[:, None] * channels + np.arange(channels)).ravel(), weights.repeat(channels))
-        for indices, weights in _find_neighbours(width, size[0], box[0], box[2])
-    ]
-
-    # The same for the upper and lower neighbours, each [new height]
-    rows = _find_neighbours(height, size[1], box[1], box[3])
-    resized = np.empty((size[1], size[0] * channels), np.uint8)
-    for top in range(0, size[1], _BAND_ROWS):
-        band = slice(top, top + _BAND_ROWS)
-        # In quarters of a level; it starts at half a level, so that the last shift rounds.
-        quarters = 2
-        for indices, row_weights in rows:
-            line = sum(
-                lines[indices[band]].take(places, 1) * weights for places, weights in columns
-            )
-            # `line` is [rows of the band, new width * C]. The two weights add 22 bits, and the
-            # shifts leave 2 of them.
-            quarters += ((line >> 4) * row_weights[band, None]) >> 16
-        resized[band] = quarters >> 2
-    return Image.fromarray(resized.reshape(size[1], size[0], *values.shape[2:]))
-
-
-def _find_neighbours(
-    length: int, count: int, start: float, stop: float
-) -> list[tuple[np.ndarray, np.ndarray]]:
-    """The indices and weights of the old pixels on each side of `count` new ones.
-
-    The first pair is for the pixels before the new ones. A second pair is for those after them,
-    unless they have no weight.
-    """
-    offsets = (np.arange(count) + 0.5) * (stop - start) / count
-    centres = np.clip(start + offsets - 0.5, 0, length - 1).astype(np.float32)
-    before = centres.astype(np.intp)
-    weights = np.rint((centres - before) * 2**11).astype(np.int32)
-    neighbours = [(before, 2**11 - weights)]
-    if weights.any():
-        neighbours.append((np.minimum(before + 1, length - 1), weights))
-    return neighbours
 
 
 class ImageHeader(NamedTuple):
@@ -570,8 +531,9 @@ def put_channels_first(image: Image.Image) -> np.ndarray:
 
 def fit_pixels(pixels: np.ndarray, channels: int, frame: Frame) -> np.ndarray:
     """A camera's pixels, uint8 [H, W, 3], as a model's input, uint8 [1, C, H, W]."""
-    image = pixels if channels == 3 else Image.fromarray(pixels).convert("L")
-    return np.ascontiguousarray(put_channels_first(frame.fit(image)))[None]
+    if channels == 1:
+        pixels = np.asarray(Image.fromarray(pixels).convert("L"))
+    return frame.fit_planes(pixels)[None]
 
 
 class ImageFiles:

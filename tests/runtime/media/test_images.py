@@ -9,6 +9,7 @@ from typing import Any
 import numpy as np
 import pytest
 from PIL import ExifTags, Image, ImageDraw
+from scipy import ndimage
 
 from drlctl.runtime.errors import InvalidImage, OutOfMemory
 from drlctl.runtime.media.images import (
@@ -202,6 +203,29 @@ def test_a_crop_has_the_values_of_the_whole_resized_image(
     assert np.array_equal(
         Frame(224, 224, ImageSpec(resize=256, interpolation="bicubic")).fit(image), expected
     )
+
+
+@pytest.mark.parametrize("size", [(100, 75), (192, 180), (64, 60), (31, 90)])
+@pytest.mark.parametrize("fit", ["letterbox", "crop"])
+def test_a_cameras_frame_gets_opencvs_values_in_each_channel(
+    fit: str, size: tuple[int, int]
+) -> None:
+    """The sizes have several bands of rows, a factor of exactly 3, none, and an enlargement."""
+    pixels = np.random.default_rng(0).integers(0, 256, (*size[::-1], 3), np.uint8)
+    frame = Frame(60, 64, ImageSpec(fit=fit, interpolation="opencv"))
+    placed = frame.place(*size)
+    rows, columns = (
+        (np.arange(count) + 0.5) * length / count - 0.5
+        for length, count in zip(size[::-1], placed[1::-1], strict=True)
+    )
+    places = np.meshgrid(rows, columns, range(3), indexing="ij")
+    resized = ndimage.map_coordinates(pixels, places, float, order=1, mode="nearest")
+    expected = Image.new("RGB", (64, 60), (114,) * 3)
+    expected.paste(Image.fromarray(resized.round().astype(np.uint8)), placed[2:])
+
+    planes = frame.fit_planes(pixels)
+    np.testing.assert_allclose(np.int64(planes.transpose(1, 2, 0)), np.int64(expected), atol=1)
+    assert np.array_equal(planes.transpose(1, 2, 0), frame.fit(Image.fromarray(pixels)))
 
 
 def test_opencv_rounds_as_the_original() -> None:
