@@ -128,8 +128,7 @@ class Client:
             ('7', 'full model')
         """
         with ExitStack() as scope:
-            wait = self._begin(data, check_options(options), scope)
-            return wait()
+            return infer_in_scope(self, data, options, scope)
 
     def infer_batch(
         self,
@@ -511,6 +510,14 @@ class AsyncClient:
 
     async def __aexit__(self, *exc: object) -> None:
         await self.aclose()
+
+
+def infer_in_scope(
+    client: Client, data: Data, options: RequestOptions, scope: ExitStack
+) -> InferenceResponse:
+    """`Client.infer`, which ends with PeerLost if another thread closes `scope`."""
+    wait = client._begin(data, check_options(options), scope)
+    return wait()
 
 
 def _send(submitter: Submitter, request: PreparedRequest, scope: ExitStack) -> Future[Reply]:

@@ -8,10 +8,10 @@ from typing import Literal, NamedTuple
 
 import msgspec
 
-from drlctl.client.client import Client
+from drlctl.client.client import Client, infer_in_scope
 from drlctl.client.request_inputs import Data
 from drlctl.client.responses import FoundObject, InferenceResponse, RequestFailed
-from drlctl.client.submitter import RequestOptions, check_options
+from drlctl.client.submitter import RequestOptions
 from drlctl.frontends.summary import report_computation, report_findings
 from drlctl.frontends.video.carrying import CARRIED
 from drlctl.runtime.artifacts.manifest import Manifest
@@ -84,8 +84,7 @@ def request_result(
     Raises InvalidInput for a frame that the model cannot take, because all others would fail too.
     """
     try:
-        wait = client._begin(data, check_options(options), scope or ExitStack())
-        response = wait()
+        response = infer_in_scope(client, data, options, scope or ExitStack())
         manifest = client.describe(options.get("model", ""), response.version)
     except InvalidInput as exc:
         if isinstance(data, Path):
