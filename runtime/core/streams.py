@@ -23,6 +23,10 @@ from drlctl.runtime.transport.codecs.payload import IDENTITY, Payload
 MAX_STREAMS = 256
 MAX_BYTES = 256 << 20
 """The most streams, and the most bytes of their packets. The least recently used ones go first."""
+LOAD_MEMORY = 0.99
+"""The weight that a stream's traffic keeps at each request. The mean spans several key frames."""
+ACTIVE_S = 5.0
+"""A stream that has been silent for longer no longer adds to the traffic of all."""
 
 
 class Destination(NamedTuple):
@@ -83,6 +87,15 @@ class Pause(NamedTuple):
     length_s: float = 0.0
 
 
+class VideoLoad(NamedTuple):
+    """The traffic of a stream, if all its requests go as `camera`."""
+
+    frame_bytes: int
+    """A key frame, or the usual packets of a request if those are more."""
+    bytes_per_s: float
+    """At the speed at which it was filmed."""
+
+
 @dataclass(slots=True, eq=False)
 class Stream:
     """One stream of one client. Dictionaries by `is_camera` tell that codec from the others."""
@@ -105,6 +118,9 @@ class Stream:
     """The server that has got its latest packets."""
     camera_bytes: float = 0.0
     """The usual size of the source's packets from one request to the next."""
+    recent_bytes: float = 0.0
+    recent_s: float = 0.0
+    """The fading sums of those sizes, and of the times between the frames."""
     key_bytes: float = 0.0
     frame_bytes: float = 0.0
     """The usual sizes of an encoded key frame and of another frame, at QP 30."""
@@ -117,12 +133,25 @@ class Stream:
         """How many times as fast as they were filmed its frames come; at least 1."""
         return max(1.0, self.filmed_gap_s / self.gap_s) if self.gap_s else 1.0
 
+    def measure_load(self) -> VideoLoad | None:
+        """None if its latest frame cannot go as `camera`, or a server could not use that."""
+        coded = self.latest
+        if coded is None or self.private_end[0] == coded.source:
+            return None
+        if any(is_camera for _, is_camera in self.pauses):
+            return None
+
+        frame_bytes = round(max(len(coded.packets[0]), self.camera_bytes))
+        return VideoLoad(frame_bytes, self.recent_bytes / self.recent_s if self.recent_s > 0 else 0)
+
     def count_frame(self, filmed_at_s: float | None, at_s: float) -> None:
         """Count a frame that arrives now."""
         if filmed_at_s is not None and self.filmed_at_s is not None:
             filmed_gap_s = min(max(filmed_at_s - self.filmed_at_s, -sizes.IDLE_S), sizes.IDLE_S)
             self.filmed_gap_s = sizes.smooth(self.filmed_gap_s, filmed_gap_s)
             self.gap_s = sizes.smooth(self.gap_s, at_s - self.used_at_s)
+            self.recent_s = LOAD_MEMORY * self.recent_s + filmed_gap_s
+            self.recent_bytes *= LOAD_MEMORY
         self.filmed_at_s = filmed_at_s
         self.used_at_s = at_s
         self.num_frames += 1
@@ -168,6 +197,16 @@ class VideoStreams:
         self.free(at_s)
         frame = StreamFrame(stream, stream.num_frames, stream.latest, sent.checksum)
         return frame, replace(payload, specs=payload.specs[:-1], frames=payload.frames[:-1])
+
+    def measure_load(self, client: int, name: str) -> VideoLoad | None:
+        """The load of a client's stream, if it is known, and can go as `camera`."""
+        stream = self._streams.get((client, name))
+        return None if stream is None else stream.measure_load()
+
+    def sum_bytes_per_s(self, at_s: float) -> float:
+        """The traffic of all running streams that can go as `camera`."""
+        running = [each for each in self._streams.values() if at_s - each.used_at_s < ACTIVE_S]
+        return sum(load.bytes_per_s for each in running if (load := each.measure_load()))
 
     def free(self, at_s: float) -> None:
         """Forget the streams that are idle or beyond the limits."""
@@ -221,5 +260,6 @@ def _add_packets(stream: Stream, sent: SubmittedFrame, new: list[bytes]) -> None
     if before is None or not has_source:
         stream.camera_bytes = len(packets[-1]) / (sizes.KEY_FACTOR if len(packets) == 1 else 1)
     elif sent.end > before.end:
-        since = packets[max(0, before.end - sent.first) :]
-        stream.camera_bytes = sizes.smooth(stream.camera_bytes, sum(map(len, since)))
+        new_bytes = sum(map(len, packets[max(0, before.end - sent.first) :]))
+        stream.camera_bytes = sizes.smooth(stream.camera_bytes, new_bytes)
+        stream.recent_bytes += new_bytes

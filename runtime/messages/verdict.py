@@ -100,6 +100,12 @@ class SloVerdict(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
     remedy: Remedy = ""
     least_s: NotNegative | None = None
     """If no machine can meet the SLO, the latency on the fastest."""
+    takes_images: bool = False
+    video_bytes_per_s: NotNegative | None = None
+    """If the last input was a frame that goes as its source's packets, the traffic of all videos.
+
+    `input_bytes` is then the size of its stream's large frames.
+    """
 
     @property
     def is_measured(self) -> bool:
@@ -115,8 +121,7 @@ class SloVerdict(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
     def describe(self, device: str) -> list[str]:
         """The lines that commands print. `device` says whose verdict it is."""
         emulated = " (emulated)" if self.is_emulated else ""
-        size = f"{self.input_bytes / 1e3:,.1f} kB"
-        inputs = f"assumed inputs of {size}" if self.is_input_assumed else f"last input {size}"
+        inputs = self._describe_inputs()
         heading = f"{self.model} on {device}{emulated}: SLO {format_slo(self.slo_s)}, {inputs}"
 
         device_s = self.full_model.compute_s if self.full_model else None
@@ -127,6 +132,8 @@ class SloVerdict(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
             f"{name:<{width}}  {format_time(time_s):>8}  {text}" for name, time_s, text in rows
         ]
 
+        if any(server.needed_bytes_per_s is not None for server in self.servers):
+            lines += self._qualify_bandwidth()
         if self.uplink_bytes_per_s is not None:
             lines.append(f"The uplink last measured {_format_bandwidth(self.uplink_bytes_per_s)}.")
         if self.least_s is None:
@@ -143,6 +150,19 @@ class SloVerdict(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
             f"SLO infeasible on {device}: {self.model} needs {format_time(self.least_s)} or more"
             f" on the fastest machine, but the SLO is {format_slo(self.slo_s)}. {remedy}"
         )
+
+    def _describe_inputs(self) -> str:
+        if self.video_bytes_per_s is not None:
+            return f"video of {_format_bandwidth(self.video_bytes_per_s)}"
+        size = f"{self.input_bytes / 1e3:,.1f} kB"
+        return f"assumed inputs of {size}" if self.is_input_assumed else f"last input {size}"
+
+    def _qualify_bandwidth(self) -> list[str]:
+        if self.video_bytes_per_s is not None:
+            return ["That is for exact responses. A slower link gives fewer, or degraded ones."]
+        if self.is_input_assumed and self.takes_images:
+            return ["That is for raw pixels. Video and small JPEG files need far less."]
+        return []
 
     def _describe_remedy(self) -> list[str]:
         return REMEDIES.get(self.remedy, "").format(model=quote(self.model)).splitlines()

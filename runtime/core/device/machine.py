@@ -101,13 +101,13 @@ class DeviceMachine:
         """Valid requests, also refused ones, since the reports last measured their rate."""
         self.requests = cast(dict[int, DeviceRequest], node.pipeline.requests)
         self.ledger = ledger or Ledger()
-        self.slo = SloCounter(node, self.ledger)
+        self.intake = Intake(node, assigner, self.ledger)
+        self.slo = SloCounter(node, self.ledger, self.intake.streams)
         self._limiter = LossLimiter(node, self.ledger)
         backups = Backups(node, self._limiter)
         self.net = SafetyNet(node, backups, self._limiter)
         self._borrowing = Borrowing(node, self._limiter, self.net)
         failover = Failover(node, backups, self.net, self._limiter, self._borrowing)
-        self.intake = Intake(node, assigner, self.ledger)
         self.dispatcher = Dispatcher(node, backups, self.net, self.ledger, self._borrowing)
         routes = Routes(node, self.dispatcher, backups)
         self.observer = Observer(

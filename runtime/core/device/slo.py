@@ -21,6 +21,7 @@ from drlctl.runtime.core.device.baselines import BaselineEstimator, BaselinesOnT
 from drlctl.runtime.core.device.ledger import Ledger
 from drlctl.runtime.core.device.request import DeviceRequest
 from drlctl.runtime.core.machine import NodeMachine
+from drlctl.runtime.core.streams import VideoLoad, VideoStreams
 from drlctl.runtime.messages import ANSWERED, Outcome, Status
 from drlctl.runtime.messages.feedback import MAX_AMOUNT, MAX_TOTALS, ReleaseTotals
 
@@ -44,18 +45,23 @@ class InputSize(NamedTuple):
     is_file: bool
     scale: float
     wants_objects: bool
+    video: VideoLoad | None = None
+    """That of its stream, if it is a frame that can go as its source's packets."""
+    is_paced: bool = False
+    """Whether it is a frame from drlctl's reader, which sends only as many as find room."""
 
 
 class SloCounter:
     """Counts the requests of applications, but neither bad inputs nor experiments on a site."""
 
-    def __init__(self, node: NodeMachine, ledger: Ledger) -> None:
+    def __init__(self, node: NodeMachine, ledger: Ledger, streams: VideoStreams) -> None:
         self.fastest_s: dict[str, float] = {}
         """Model version -> the lowest latency of a response that was on time."""
         self.last_inputs: dict[str, InputSize] = {}
         """Model -> the size of the last request that has ended, unless its input was bad."""
         self._node = node
         self._ledger = ledger
+        self._streams = streams
         self._baselines = BaselineEstimator(node)
         self._totals: dict[tuple[int, float], ReleaseTotals] = {}
         """By release and SLO. Those that have last counted a request come last."""
@@ -133,10 +139,21 @@ class SloCounter:
             self.count_frontend_refusal("deadline")
 
     def _note_input(self, request: DeviceRequest) -> None:
-        if not self._is_experiment(request.caller):
-            self.last_inputs[request.submit.model] = InputSize(
-                request.input_bytes, request.is_file, request.scale, bool(request.wants_objects)
-            )
+        if self._is_experiment(request.caller):
+            return
+
+        submit = request.submit
+        has_packets = submit.video is not None
+        self.last_inputs[submit.model] = InputSize(
+            request.input_bytes,
+            request.is_file,
+            request.scale,
+            bool(request.wants_objects),
+            video=self._streams.measure_load(request.caller.number, submit.stream)
+            if has_packets
+            else None,
+            is_paced=has_packets or submit.num_carried is not None,
+        )
 
     def _is_experiment(self, caller: KnownClient) -> bool:
         return caller.has_episode and self._node.is_on_site

@@ -23,6 +23,7 @@ from drlctl.runtime.core.device.slo import InputSize, SloCounter
 from drlctl.runtime.core.machine import NodeMachine
 from drlctl.runtime.core.node_spec import DEVICE, EDGE, HostedModel
 from drlctl.runtime.core.policy import DevicePolicy, RequestLimits
+from drlctl.runtime.core.streams import VideoLoad, VideoStreams
 from drlctl.runtime.messages import MAX_NAME_CHARS, Decision, NodeTelemetry, Speed, TensorSpec
 from drlctl.runtime.messages.common import LossLevel
 from drlctl.runtime.messages.verdict import (
@@ -36,6 +37,7 @@ from drlctl.runtime.messages.verdict import (
 )
 from drlctl.runtime.transport.codecs import find_codec
 from drlctl.runtime.transport.codecs.payload import IDENTITY
+from drlctl.runtime.transport.codecs.video import CAMERA
 from drlctl.runtime.transport.frames import HEADER_BYTES
 from drlctl.runtime.transport.link_rates import FLOOR_BYTES_PER_S
 
@@ -70,6 +72,8 @@ class Measurements(NamedTuple):
     uplink_bytes_per_s: float | None = None
     last_input: InputSize | None = None
     rate_per_s: float = 0.0
+    video_bytes_per_s: float = 0.0
+    """The traffic of all running videos, which share the link."""
     fastest_s: float = math.inf
     """The lowest latency of a response that was on time."""
     is_emulated: bool = False
@@ -81,6 +85,8 @@ def judge_device(
     node: NodeMachine,
     policies: Mapping[str, DevicePolicy],
     counter: SloCounter,
+    streams: VideoStreams,
+    *,
     rate_per_s: float,
     at_s: float,
 ) -> tuple[SloVerdict, ...]:
@@ -90,6 +96,7 @@ def judge_device(
         node: The device.
         policies: The policy of each model, by the model's name.
         counter: The device's record of its requests.
+        streams: The videos of its clients.
         rate_per_s: The recent rate of its requests.
         at_s: The current time.
     """
@@ -103,6 +110,7 @@ def judge_device(
         servers=list(_list_servers(node, at_s)),
         uplink_bytes_per_s=up.estimate.rate_bytes_per_s if up and has_bandwidth else None,
         rate_per_s=rate_per_s,
+        video_bytes_per_s=streams.sum_bytes_per_s(at_s),
         is_emulated=node.is_emulated,
         has_fixed_times=node.spec.has_fixed_times,
     )
@@ -151,10 +159,9 @@ def judge_slo(
         measured: What the nodes have measured.
     """
     manifest = hosted.manifest
-    size = measured.last_input or InputSize(
-        _count_bytes(manifest.inputs), is_file=False, scale=1.0, wants_objects=manifest.is_detector
-    )
     allowed = [each for each in decisions if limits.allowance.allows(manifest, each)]
+    size = _find_input(manifest, allowed, measured)
+    input_bytes, video_bytes_per_s = size.video or (size.num_bytes, None)
     ways = _time_on_device(hosted, measured.device, size)
     full_model = decide_device_only(manifest)
 
@@ -185,7 +192,7 @@ def judge_slo(
         model=manifest.model,
         slo_s=limits.deadline_s,
         is_emulated=measured.is_emulated,
-        input_bytes=size.num_bytes,
+        input_bytes=input_bytes,
         is_input_assumed=measured.last_input is None,
         rate_per_s=measured.rate_per_s,
         uplink_bytes_per_s=measured.uplink_bytes_per_s,
@@ -196,7 +203,26 @@ def judge_slo(
         max_degraded=limits.goals.max_degraded if is_capped else 1.0,
         remedy=remedy if needs_remedy else "",
         least_s=_find_infeasible_s(hosted, allowed, limits, measured),
+        takes_images=manifest.images is not None,
+        video_bytes_per_s=video_bytes_per_s,
     )
+
+
+def _find_input(
+    manifest: Manifest, allowed: Sequence[Decision], measured: Measurements
+) -> InputSize:
+    """The last input or an assumed one. If it can go as packets, with the load of all videos."""
+    size = measured.last_input or InputSize(
+        _count_bytes(manifest.inputs), is_file=False, scale=1.0, wants_objects=manifest.is_detector
+    )
+    has_codec = any(each.codec == CAMERA for each in allowed)
+    reachable = [server.telemetry for server in measured.servers if server.telemetry is not None]
+    has_decoder = not reachable or any(telemetry.has_video for telemetry in reachable)
+    if size.video is None or not (has_codec and has_decoder):
+        return size._replace(video=None)
+
+    bytes_per_s = max(size.video.bytes_per_s, measured.video_bytes_per_s)
+    return size._replace(video=VideoLoad(size.video.frame_bytes, bytes_per_s))
 
 
 # ---------------------------------------------------------------- the device alone
@@ -247,7 +273,8 @@ def _is_measured(hosted: HostedModel, decision: Decision, measured: Measurements
 
 
 def _is_on_time(way: DeviceTime, limits: RequestLimits, measured: Measurements) -> bool:
-    keeps_up = measured.rate_per_s <= way.max_rate_per_s
+    is_paced = measured.last_input is not None and measured.last_input.is_paced
+    keeps_up = is_paced or measured.rate_per_s <= way.max_rate_per_s
     return keeps_up and NOISE_FACTOR * way.compute_s <= limits.deadline_s
 
 
@@ -300,6 +327,10 @@ def _time_server(
 
     info = manifest.variants[decision.variant]
     sent_bytes = size.scale * _count_bytes(info.cuts[cut]) if cut else size.num_bytes
+    steady_bytes_per_s = 0.0
+    if size.video is not None and server.telemetry.has_video and not cut:
+        sent_bytes, steady_bytes_per_s = size.video
+
     response_bytes = 0 if size.wants_objects else size.scale * _count_bytes(info.outputs[-1])
     num_bytes = sent_bytes + response_bytes + 2 * HEADER_BYTES
     left_s = (
@@ -307,7 +338,7 @@ def _time_server(
     )
     if left_s < SHORTEST_S:
         return ServerTime(server.name, "too slow", compute_s)
-    return ServerTime(server.name, "usable", compute_s, num_bytes / left_s)
+    return ServerTime(server.name, "usable", compute_s, max(num_bytes / left_s, steady_bytes_per_s))
 
 
 def _find_offload(manifest: Manifest, max_similarity: float) -> Decision | None:

@@ -547,7 +547,10 @@ class DeviceReports(Extension, RequestHook[DeviceRequest]):
 
     def _judge_slo(self, at_s: float) -> SloVerdicts:
         policies = self._policies.present
-        return judge_device(self._node, policies, self._device.slo, self._rate_per_s, at_s)
+        slo, streams = self._device.slo, self._device.intake.streams
+        return judge_device(
+            self._node, policies, slo, streams, rate_per_s=self._rate_per_s, at_s=at_s
+        )
 
     def _report_routes(self, at_s: float) -> tuple[RouteReport, ...]:
         """Reports on the routes to the edges.

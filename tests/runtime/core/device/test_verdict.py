@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from pathlib import Path
 from unittest.mock import Mock
 
 import msgspec
@@ -17,11 +18,15 @@ from drlctl.runtime.core.device.verdict import MeasuredServer, Measurements, jud
 from drlctl.runtime.core.events import Tick
 from drlctl.runtime.core.node_spec import HostedModel
 from drlctl.runtime.core.policy import RequestLimits
+from drlctl.runtime.core.streams import VideoLoad
+from drlctl.runtime.media.video import read_frames
 from drlctl.runtime.messages import Decision, NodeTelemetry, Pin, Pong, Speed, Status
 from drlctl.runtime.messages.goals import DeviceGoals
 from drlctl.runtime.messages.verdict import SloVerdict, summarise_verdicts
 from drlctl.runtime.transport.frames import HEADER_BYTES
+from tests.support.core.exact_site import ON_EDGE
 from tests.support.core.machines import LOGITS, computed, make_device, received, submit
+from tests.support.core.video_site import VideoSite, write_clip
 from tests.support.policies.lossy import EXACT, FULL, INT8, OWN
 
 
@@ -91,6 +96,7 @@ def test_a_device_judges_by_its_last_valid_request(status: Status) -> None:
 DEGRADE = RequestLimits(0.5, allowance=Allowance(degrades=True))
 WITHOUT_VARIANTS = replace(OWN, variants={"fp32": FULL}, evidence={}, dataset="")
 INPUT = InputSize(50_000 - 2 * HEADER_BYTES, is_file=False, scale=1.0, wants_objects=True)
+FRAME = INPUT._replace(is_paced=True)
 
 
 def judge(
@@ -137,6 +143,7 @@ def test_the_text_has_times_bandwidth_outage_and_remedy() -> None:
         (judge(RequestLimits(0.5), 0.45), "late", "", "degrade"),  # within the noise
         (judge(RequestLimits(0.5), 0.4, rate_per_s=3.0), "late", "", "degrade"),
         (judge(DEGRADE, 0.4, rate_per_s=3.0), "variant", "int8", ""),
+        (judge(DEGRADE, rate_per_s=30.0, last_input=FRAME), "variant", "int8", ""),
         (judge(DEGRADE, decisions=(EXACT,)), "late", "", "policy"),
         (judge(DEGRADE, 6.2), "late", "int8", "hardware"),
         (judge(DEGRADE, manifest=WITHOUT_VARIANTS), "late", "", "samples"),
@@ -185,6 +192,57 @@ def test_decoding_a_large_file_counts() -> None:
         for is_file in (False, True)
     ]
     assert [verdict.outage for verdict in verdicts] == ["full model", "late"]
+
+
+def test_assumed_pixels_are_named_as_such() -> None:
+    manifest = replace(OWN, images=ImageInput())
+    assert "for raw pixels" in judge(DEGRADE, manifest=manifest, last_input=None).describe("pi")[3]
+    assert "for raw pixels" not in judge(DEGRADE, manifest=manifest).describe("pi")[3]
+
+
+@pytest.mark.parametrize(
+    ("codec", "has_video", "all_bytes_per_s", "inputs", "needed"),
+    [
+        ("camera", True, 0.0, "video of 0.16 Mbit/s", "0.2"),
+        ("camera", True, 50_000.0, "video of 0.4 Mbit/s", "0.4"),
+        ("identity", True, 0.0, "last input ", "1"),
+        ("camera", False, 0.0, "last input ", "1"),
+    ],
+)
+def test_a_video_needs_the_bandwidth_of_its_packets(
+    *, codec: str, has_video: bool, all_bytes_per_s: float, inputs: str, needed: str
+) -> None:
+    """A key frame must cross the link in 400 ms, and the link must keep up with all cameras."""
+    edge = NodeTelemetry(tier="edge", speeds=make_speeds(0.08), has_video=has_video)
+    verdict = judge(
+        RequestLimits(0.5),
+        decisions=(EXACT, replace(EXACT, cuts=(0, 3), codec=codec)),
+        servers=[MeasuredServer("hall", edge, 0.02)],
+        last_input=INPUT._replace(video=VideoLoad(10_000 - 2 * HEADER_BYTES, 20_000.0)),
+        video_bytes_per_s=all_bytes_per_s,
+    )
+    heading, _, server, *_ = verdict.describe("pi")
+    assert inputs in heading
+    assert f"needs {needed} Mbit/s or more" in server
+
+
+def test_a_device_measures_its_cameras(tmp_path: Path) -> None:
+    clip = write_clip(tmp_path / "gate.mp4", count=48, g="8", bf="0", sc_threshold="0")
+    frames = list(read_frames(clip))
+    site = VideoSite(replace(ON_EDGE, codec="camera"))
+    for frame in frames:
+        for stream in ("gate", "yard"):
+            site.play([frame], stream=stream, frame_at_s=frame.at_s)
+
+    sizes = [len(frame.coded.packets[-1]) for frame in frames]
+    bytes_per_s = sum(sizes[1:]) / frames[-1].at_s
+    last = site.device.slo.last_inputs["tiny"]
+    assert last.video == (sizes[40], pytest.approx(bytes_per_s, rel=0.05))
+    assert last.is_paced
+
+    streams, now_s = site.device.intake.streams, site.clock.now_s
+    assert streams.sum_bytes_per_s(now_s) == pytest.approx(2 * last.video.bytes_per_s)
+    assert streams.sum_bytes_per_s(now_s + 60) == 0
 
 
 def test_a_cap_on_degraded_responses_is_stated() -> None:
