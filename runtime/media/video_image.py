@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import platform
 import threading
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
 import numpy as np
 
@@ -26,6 +26,8 @@ of another architecture needs routines that they can repeat.
 """
 _BICUBIC, _POINT, _PORTABLE = 0x4, 0x10, 0x40000 | 0x80000
 """SWS_BICUBIC, SWS_POINT, and SWS_ACCURATE_RND with SWS_BITEXACT. Source: swscale.h of FFmpeg."""
+_ROW_PIXELS = 16
+"""PyAV converts into a given array only if its width is a multiple of this."""
 
 
 class VideoImage:
@@ -69,19 +71,30 @@ class VideoImage:
         return self._turn_upright(grey.to_ndarray())
 
     def _convert(self) -> np.ndarray:
+        """NumPy allocates the pixels if possible, because glibc hoards FFmpeg's aligned blocks.
+
+        With those, a camera of 1080p takes over 100 MB more.
+        """
+        import av
+
         flags = _BICUBIC
         if self.display.is_portable:  # the default routines repeat the colour samples too
             is_stretched = self._stretched_width != self.decoded.width
             flags = _PORTABLE | (_BICUBIC if is_stretched else _POINT)
 
+        width = self._stretched_width
         self.decoded.colorspace = self.display.colorspace
-        return self.decoded.to_ndarray(
-            format="rgb24",
-            width=self._stretched_width,
-            interpolation=flags,
-            src_color_range=self.display.color_range,
-            threads=1,
-        )
+        options: dict[str, Any] = {
+            "interpolation": flags,
+            "src_color_range": self.display.color_range,
+            "threads": 1,
+        }
+        if width % _ROW_PIXELS:
+            return self.decoded.to_ndarray(format="rgb24", width=width, **options)
+
+        pixels = np.empty((self.decoded.height, width, 3), np.uint8)
+        self.decoded.reformat_to(av.VideoFrame.from_numpy_buffer(pixels, "rgb24"), **options)
+        return pixels
 
     def _turn_upright(self, pixels: np.ndarray) -> np.ndarray:
         if self.display.is_turned:
