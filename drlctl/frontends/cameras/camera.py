@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import logging
+import math
 import threading
 import time
 from collections import deque
@@ -36,6 +37,7 @@ So single failed frames, and cameras that end their stream after each image, rai
 """
 RATE_WINDOW_S = 5.0
 """The time over which the rate of responses is measured."""
+NO_DEVICE = "the device is unreachable"
 
 
 class _Fault(NamedTuple):
@@ -75,6 +77,9 @@ class Camera:
         self._answered_at_s = time.monotonic()
         self._fault: _Fault | None = None
         """The last thing that went wrong since the frame of the last response was read."""
+        self._reading_since_s = self._read_at_s = -math.inf
+        """When the source gave the first frame since its last loss, and when the latest."""
+        self._client: Client | None = None
         self._down_at_s = 0.0
         """When a check last found the camera newly down."""
         self._has_ended = False
@@ -127,6 +132,7 @@ class Camera:
             max_similarity=config.max_similarity,
         )
         with Client(self._address) as client:
+            self._client = client
             answers = answer_frames(
                 client,
                 config.source,
@@ -136,16 +142,21 @@ class Camera:
                 is_live=config.is_live,
                 stopping=self._stopping,
                 on_lost=partial(self._note_fault, "down"),
+                on_read=self._note_frame,
             )
             with closing(answers):
                 for answered in answers:
-                    self._take(answered, has_device=client.is_connected)
+                    self._take(answered)
 
-    def _take(self, answered: AnsweredFrame, *, has_device: bool) -> None:
+    @property
+    def _has_device(self) -> bool:
+        return self._client is not None and self._client.is_connected
+
+    def _take(self, answered: AnsweredFrame) -> None:
         result = answered.result
         if result.response is None:
             self._num_failed += 1
-            reason = result.error if has_device else "the device is unreachable"
+            reason = result.error if self._has_device else NO_DEVICE
             self._note_fault("failing", reason or result.status)
         else:
             self._note_response(answered.frame.read_at_s)
@@ -155,6 +166,12 @@ class Camera:
         about = {"camera": self.name, "time": read_at.isoformat(timespec="milliseconds")}
         text = make_printable(msgspec.json.encode(about | answered.to_line()).decode())
         self._publish(ResultLine(self.name, text.encode(), self._config.is_live))
+
+    def _note_frame(self) -> None:
+        now_s = time.monotonic()
+        if (fault := self._fault) and fault.state == "down" and fault.at_s >= self._read_at_s:
+            self._reading_since_s = now_s
+        self._read_at_s = now_s
 
     def _note_response(self, read_at_s: float) -> None:
         """A decoder yields its last frames when the source is lost. They do not revive it."""
@@ -200,11 +217,29 @@ class Camera:
 
         period_s = 1 / self._config.fps if self._config.fps and self._num_answered else 0.0
         overdue_s = time.monotonic() - self._answered_at_s - period_s - PATIENCE_S
-        if fault is not None and overdue_s > 0:
+        problem = self._explain_silence(overdue_s) if overdue_s > 0 else None
+        return problem or ("ok" if self._num_answered else "starting", "")
+
+    def _explain_silence(self, overdue_s: float) -> tuple[PartState, str] | None:
+        """The problem of a camera whose response is overdue, unless it is too early to tell.
+
+        A request fails only at its timeout, so a source that gives frames may have no fault yet.
+        """
+        now_s = time.monotonic()
+        fault = self._fault
+        has_frames = now_s - self._read_at_s < PATIENCE_S
+        is_steady = has_frames and now_s - self._reading_since_s > PATIENCE_S
+        is_missed = overdue_s > SILENCE_S and self._config.is_live
+        if has_frames and not self._has_device:
+            return "failing", NO_DEVICE
+        if is_steady and (fault.state == "down" if fault else is_missed):
+            return "failing", "its frames get no response from the device"
+
+        if fault is not None:
             return fault.state, fault.reason
-        if overdue_s > SILENCE_S and self._config.is_live:
+        if is_missed:
             return "down", f"{hide_password(self._config.source)} gives no frames"
-        return ("ok" if self._num_answered else "starting"), ""
+        return None
 
     def _measure_fps(self) -> float:
         now_s = time.monotonic()

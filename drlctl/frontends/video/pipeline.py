@@ -29,6 +29,7 @@ def answer_frames(
     is_live: bool | None = None,
     stopping: threading.Event | None = None,
     on_lost: Callable[[str], None] | None = None,
+    on_read: Callable[[], None] = lambda: None,
 ) -> Generator[AnsweredFrame]:
     """Yield the frames of a source with their results, in order.
 
@@ -44,6 +45,7 @@ def answer_frames(
         is_live: Whether frames may be dropped. None detects it.
         stopping: Ends the frames when another thread sets it. It is only read.
         on_lost: Gets the reason, in place of the log, whenever a live source cannot be read.
+        on_read: Is called for each frame that is read, whether it gets a result or not.
 
     Raises what `read_frames` raises, InvalidInput if the model takes no images, and PeerLost if the
     device is not reached at first.
@@ -62,7 +64,7 @@ def answer_frames(
     ending = threading.Event()
     rest = follow_frames(source, is_live=is_live, stopping=ending, on_lost=on_lost)
     first = next(rest)
-    frames = _limit_rate(first, rest, frames_per_s)
+    frames = _limit_rate(first, rest, frames_per_s, on_read)
     if first.is_live:
         may_carry = can_be_carried(manifest) and not any(map(options.get, NOT_CARRIED))
         yield from LiveSource(send, may_carry=may_carry).answer(frames, ending, stopping)
@@ -74,13 +76,17 @@ def answer_frames(
 
 
 def _limit_rate(
-    first: VideoFrame, rest: Generator[VideoFrame], frames_per_s: float | None
+    first: VideoFrame,
+    rest: Generator[VideoFrame],
+    frames_per_s: float | None,
+    on_read: Callable[[], None],
 ) -> Generator[VideoFrame]:
     """The frames that keep to the rate. One may be early if those before were late."""
     period_s = 1 / frames_per_s if frames_per_s else 0.0
     due_s = first.at_s
     with closing(rest):
         for frame in itertools.chain([first], rest):
+            on_read()
             if frame.at_s >= due_s - period_s / 8:
                 due_s = max(due_s, frame.at_s - period_s / 2) + period_s
                 yield frame

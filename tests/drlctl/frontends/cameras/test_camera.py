@@ -61,6 +61,41 @@ def test_a_camera_is_missed_only_after_its_own_period(clock: SimpleNamespace) ->
     assert camera.check().reason == "rtsp://door gives no frames"
 
 
+@pytest.mark.parametrize(
+    ("is_connected", "after_s", "reason"),
+    [(False, 4, "the device is unreachable"), (True, 14, "its frames get no response from the")],
+)
+def test_a_camera_that_gives_frames_is_not_blamed_for_its_device(
+    clock: SimpleNamespace, *, is_connected: bool, after_s: float, reason: str
+) -> None:
+    """No request has reached its timeout yet."""
+    camera = make_camera()
+    camera._client = SimpleNamespace(is_connected=is_connected)
+    camera._note_response(100)
+    clock.now_s += after_s
+    camera._note_frame()
+    assert camera.check().state == "failing"
+    assert camera.check().reason.startswith(reason)
+
+    camera._note_response(clock.now_s)
+    assert camera.check().state == "ok"
+
+
+def test_a_camera_that_is_back_stays_down_until_its_first_response(clock: SimpleNamespace) -> None:
+    camera = make_camera()
+    camera._client = SimpleNamespace(is_connected=True)
+    camera._note_fault("down", "Connection refused")
+    clock.now_s = 104
+    assert camera.check().state == "down"
+
+    clock.now_s = 120
+    camera._note_frame()
+    assert (camera.check().state, camera.check().reason) == ("down", "Connection refused")
+    clock.now_s = 124
+    camera._note_frame()
+    assert camera.check().state == "failing"
+
+
 def test_a_blocked_log_holds_up_no_thread(monkeypatch: pytest.MonkeyPatch) -> None:
     is_open = threading.Event()
     written = []
