@@ -210,7 +210,7 @@ class LiveSource:
         return num_bytes
 
     def _explain_expiry(self) -> str:
-        reason = "responses take too long"
+        reason = "the device gives no response in time"
         if self._last_error:
             reason = f"the last request failed: {self._last_error}"
         return f"this scene has no detection from the last {MAX_AGE_S:g} s, because {reason}"
