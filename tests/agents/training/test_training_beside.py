@@ -193,8 +193,10 @@ def test_dqn_learns_tau_too_and_across_links(
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("algo", ["ppo", "dqn"])
-def test_an_agent_unlearns_a_poor_rule(algo: Algorithm, monkeypatch: pytest.MonkeyPatch) -> None:
+@pytest.mark.parametrize(("algo", "num_episodes"), [("ppo", 24), ("dqn", 8)])
+def test_an_agent_unlearns_a_poor_rule(
+    algo: Algorithm, num_episodes: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """On a slow uplink, the rule's tau of 2 spends most of the time sending."""
     settings = [
         "objective.loss_drop=1000",
@@ -226,7 +228,7 @@ def test_an_agent_unlearns_a_poor_rule(algo: Algorithm, monkeypatch: pytest.Monk
 
     agent.learn(1)
     imitated = measure_loss_drop()
-    agent.learn(8 * 40 * env.num_envs, reset_num_timesteps=False)
+    agent.learn(num_episodes * 40 * env.num_envs, reset_num_timesteps=False)
     assert measure_loss_drop() > 1.1 * imitated
 
 
