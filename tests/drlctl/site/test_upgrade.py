@@ -199,7 +199,7 @@ class Traffic:
 
 @pytest.fixture
 def old_version(tmp_path: Path) -> Path:
-    """A checkout of 0.3.0. Its features differ, so this version cannot run any of its networks."""
+    """A checkout of 0.3.0."""
     archive = subprocess.run(
         ["git", "-C", ROOT, "archive", OLD_COMMIT], capture_output=True, check=False
     )
@@ -307,7 +307,9 @@ def rename_keys(tables: dict[str, Any]) -> dict[str, Any]:
 
 
 def list_problems(first: Machine) -> list[str]:
-    return json.loads(first.run_python("-m", "drlctl", "status", "--json").stdout)["problems"]
+    """Without violated SLOs, because the test sends requests to servers that are restarting."""
+    status = json.loads(first.run_python("-m", "drlctl", "status", "--json").stdout)
+    return [each for each in status["problems"] if not each.startswith("SLO violated")]
 
 
 def read_releases(first: Machine) -> dict[str, bytes]:
