@@ -202,10 +202,9 @@ def tick(sim: SimState, index: int) -> int:
     ping.time_s = now_s
     ping.was_alone = not sim.hops[hop.owner].num_transfers
     charge_traffic(sim, index, accounts.HEARTBEAT_BYTES)
-    is_unmeasured = not link_estimate.has_large_transfer(get_transfers(sim, index))
-    if is_unmeasured and heartbeat.take_probe(
-        beat, hop.estimate, hop.upstream_report.num_others, now_s
-    ):
+    num_others = hop.upstream_report.num_others
+    has_room = not link_estimate.has_to_wait(get_transfers(sim, index), num_others)
+    if has_room and heartbeat.take_probe(beat, hop.estimate, num_others, now_s):
         send_probe(sim, index)
         return 2
     return 1

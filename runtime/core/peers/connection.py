@@ -297,8 +297,8 @@ class Connection:
 
         heartbeat.on_ping(beat, self.estimate, at_s)
         sends = [self._ping(at_s)]
-        is_unmeasured = not link_estimate.has_large_transfer(self.list_transfers())
-        if is_unmeasured and heartbeat.take_probe(beat, self.estimate, self.num_others, at_s):
+        has_room = not link_estimate.has_to_wait(self.list_transfers(), self.num_others)
+        if has_room and heartbeat.take_probe(beat, self.estimate, self.num_others, at_s):
             sends.append(self.probe(at_s, echo=link_estimate.wants_echo(self.estimate, at_s)))
         return sends
 

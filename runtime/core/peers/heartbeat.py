@@ -23,7 +23,7 @@ from drlctl.runtime.core.peers.link_estimate import (
     Transfer,
     doubt,
     find_recheck_at_s,
-    has_large_transfer,
+    has_to_wait,
     needs_probe,
 )
 from drlctl.runtime.messages import IDLE_PERIOD_S
@@ -149,7 +149,7 @@ def on_loss(beat: Heartbeat, link: LinkEstimate) -> None:
 
 
 def take_probe(beat: Heartbeat, link: LinkEstimate, num_others: int, at_s: float) -> bool:
-    """Whether a probe follows this ping, on a link that carries no large payload."""
+    """Whether a probe follows this ping, on a link that has room for it."""
     beat.num_since_probe += 1
     # Pings go out every IDLE_PERIOD_S even in a longer rest, so more of them must pass then. An
     # idle device never probes.
@@ -169,7 +169,7 @@ def plan_recheck(
 ) -> None:
     """Bring the next ping forward if the link needs a probe before it."""
     due_at_s = max(find_recheck_at_s(link, num_others, at_s), beat.probed_at_s + beat.probe_pause_s)
-    if due_at_s >= beat.next_ping_at_s or beat.rest_s or has_large_transfer(transfers):
+    if due_at_s >= beat.next_ping_at_s or beat.rest_s or has_to_wait(transfers, num_others):
         return
     if beat.is_reachable:
         beat.next_ping_at_s = min(beat.next_ping_at_s, max(due_at_s, at_s) + RECHECK_DELAY_S)

@@ -478,11 +478,11 @@ def _compute_turn_s(link: LinkEstimate, num_others: int) -> float:
 def find_recheck_at_s(link: LinkEstimate, num_others: int, at_s: float) -> float:
     """When to probe a link that requests avoid, or whose rate small payloads contradict.
 
-    It is infinite for any other link.
+    It is infinite for any other link. Beside a fleet's queue, small payloads contradict nothing.
     """
     if at_s < link.avoided_until_s:
         backoff_s = RECHECK_BACKOFF * (link.measured_at_s - link.avoided_from_s)
-    elif abs(link.num_surprises) >= NUM_SURPRISES:
+    elif abs(link.num_surprises) >= NUM_SURPRISES and not _compute_turn_s(link, num_others):
         # The pauses double for as long as probes confirm the rate against the small payloads.
         backoff_s = link.measured_at_s - link.surprised_at_s
     else:
@@ -504,10 +504,13 @@ def wants_echo(link: LinkEstimate, at_s: float) -> bool:
     )
 
 
-def has_large_transfer(transfers: Iterable[Transfer]) -> bool:
-    """Whether one of these payloads will measure the rate, so that no probe is needed."""
+def has_to_wait(transfers: Iterable[Transfer], num_others: int) -> bool:
+    """Whether a probe waits for one of these payloads, because that will measure the rate.
+
+    On a link that other devices may share, it also waits for small ones, to leave room.
+    """
     for transfer in transfers:  # noqa: SIM110  # numba compiles no generator
-        if transfer.num_bytes >= PROBE_BYTES:
+        if num_others or transfer.num_bytes >= PROBE_BYTES:
             return True
     return False
 
