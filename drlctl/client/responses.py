@@ -13,11 +13,12 @@ from numpy.typing import ArrayLike
 
 from drlctl.client.request_inputs import RequestInput
 from drlctl.runtime.artifacts.manifest import Manifest
-from drlctl.runtime.artifacts.reading import LABELS, MIN_LABEL_PROBABILITY
+from drlctl.runtime.artifacts.reading import CLASS_MAP, LABELS, MIN_LABEL_PROBABILITY
 from drlctl.runtime.artifacts.tensor_types import TEXT, to_texts
 from drlctl.runtime.core.placement import describe_placement
 from drlctl.runtime.errors import DrlctlError, InvalidInput, MalformedMessage, PeerLost
 from drlctl.runtime.inference.boxes import find_objects
+from drlctl.runtime.inference.class_maps import read_class_map
 from drlctl.runtime.inference.own_inputs import is_channels_last
 from drlctl.runtime.inference.predictions import list_best_classes, read_class_probabilities
 from drlctl.runtime.media.images import Frame
@@ -58,9 +59,9 @@ class ImagePlacement(msgspec.Struct, frozen=True):
 
     scale_x: float
     scale_y: float
-    offset_x: int
+    offset_x: float
     """The padding on the left. It is negative for a crop."""
-    offset_y: int
+    offset_y: float
 
     def to_image(self, points: ArrayLike) -> np.ndarray:
         """Convert points [..., 2] from x, y in the model's input to pixels of the image."""
@@ -91,13 +92,14 @@ class InferenceResponse(msgspec.Struct, frozen=True, kw_only=True, eq=False):
     tensors: dict[str, np.ndarray]
     """The model's outputs by name.
 
-    For an image sent to a detector, they are included only with the option `tensors`.
+    For an image sent to a detector or a segmenter, they are included only with the option
+    `tensors`. Without it a segmenter gives `class_map`, the class of each pixel, [1, H, W].
     """
     placement: ImagePlacement | None = None
     """The scale and offset of the image in the model's input; None if no image was sent.
 
     Coordinates in `tensors`, such as keypoints, refer to that input. `placement.to_image(points)`
-    converts them.
+    converts them. With a `class_map`, it refers to that map, which may be smaller than the input.
     """
     notes: tuple[str, ...]
     """The parts of the input that the model did not get, such as the sides of a cropped image."""
@@ -235,6 +237,7 @@ def read_response(
     *,
     emulated: bool,
     has_objects: WantsObjects = False,
+    has_map: bool = False,
     omitted: OmittedOutputs = (),
 ) -> InferenceResponse:
     """Make the response from a device's reply.
@@ -247,6 +250,7 @@ def read_response(
         emulated: Whether the device's times are emulated.
         has_objects: Whether the reply has a detector's objects in place of its outputs. With
             "all", their boxes are not clipped to the image.
+        has_map: Whether the request has asked for a segmenter's class map.
         omitted: The indices of the outputs that the request has not asked for.
 
     Raises:
@@ -257,6 +261,11 @@ def read_response(
     has_outputs = is_answered and bool(outputs)
     has_boxes = has_outputs and bool(manifest.reading.boxes)
     try:
+        tensors = {} if has_objects else _name_outputs(outputs, manifest, omitted)
+        placement = sent.image_size and _place_image(manifest.frame, *sent.image_size)
+        if has_map and has_outputs:
+            tensors, placement = _read_map(outputs, manifest, placement)
+
         computed_on = ""
         if outcome.reused == "no":
             computed_on = _describe_tiers(
@@ -271,8 +280,8 @@ def read_response(
             confidence=outcome.confidence,
             classes=_list_most_likely(outputs, manifest, outcome) if has_outputs else (),
             objects=_read_objects(outputs, manifest, sent, has_objects) if has_boxes else (),
-            tensors={} if has_objects else _name_outputs(outputs, manifest, omitted),
-            placement=sent.image_size and _place_image(manifest.frame, *sent.image_size),
+            tensors=tensors,
+            placement=placement,
             notes=sent.notes,
             model=manifest.model,
             exact=is_answered and not outcome.losses,
@@ -370,6 +379,29 @@ def _read_objects(
         FoundObject(names.get(int(number), str(int(number))), int(number), probability, tuple(box))
         for *box, number, probability in found.tolist()
     )
+
+
+def _read_map(
+    outputs: Sequence[np.ndarray], manifest: Manifest, placed: ImagePlacement | None
+) -> tuple[dict[str, np.ndarray], ImagePlacement | None]:
+    """The class map by its name, and the place in it of an image that has this place in the input.
+
+    Raises ValueError if an older node has sent logits with NaN.
+    """
+    class_map = read_class_map(manifest, outputs)
+    if class_map is None:
+        raise ValueError("its logits have NaN")
+
+    frame = manifest.frame
+    if placed is not None and class_map.shape[1:] != (frame.height, frame.width):
+        across, down = class_map.shape[2] / frame.width, class_map.shape[1] / frame.height
+        placed = ImagePlacement(
+            placed.scale_x * across,
+            placed.scale_y * down,
+            placed.offset_x * across,
+            placed.offset_y * down,
+        )
+    return {CLASS_MAP: class_map}, placed
 
 
 def _name_outputs(

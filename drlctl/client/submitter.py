@@ -31,11 +31,18 @@ from drlctl.client.responses import InferenceResponse, read_response
 from drlctl.client.text_responses import read_list_response
 from drlctl.runtime.artifacts.fetch import fetch_manifest
 from drlctl.runtime.artifacts.manifest import Manifest
+from drlctl.runtime.artifacts.reading import CLASS_MAP
 from drlctl.runtime.artifacts.source import HASH_PREFIX
 from drlctl.runtime.errors import InvalidInput, PeerLost, UnknownModel, describe_unknown_name
 from drlctl.runtime.inference.predictions import list_optional_outputs
 from drlctl.runtime.messages import Outcome, Submit
-from drlctl.runtime.messages.common import Fraction, NotNegative, OmittedOutputs, Positive
+from drlctl.runtime.messages.common import (
+    Fraction,
+    NotNegative,
+    OmittedOutputs,
+    Positive,
+    WantsObjects,
+)
 from drlctl.runtime.transport.codecs.payload import IDENTITY, NO_PAYLOAD, pack
 from drlctl.runtime.transport.frame_packets import FramePackets
 from drlctl.runtime.transport.multiplexer import Multiplexer, Reply
@@ -108,13 +115,14 @@ class RequestOptions(TypedDict, total=False):
     tensors: bool
     """Return all raw output tensors.
 
-    They can take megabytes, so by default an image gets only a detector's objects, and a text only
-    the outputs with its prediction or embedding.
+    They can take megabytes, so by default an image gets only a detector's objects or a segmenter's
+    `class_map`, and a text only the outputs with its prediction or embedding.
     """
     outputs: list[str]
     """The names of the output tensors that you need.
 
-    Others do not cross the network, unless the prediction is read from them.
+    Others do not cross the network, unless the prediction is read from them. A segmenter also has
+    `class_map`, which excludes all others.
     """
     duplicates: bool
     """Return all confident boxes of an image, unclipped and without non-maximum suppression."""
@@ -159,6 +167,8 @@ class PreparedRequest(msgspec.Struct, frozen=True):
     input: RequestInput
     began_at_s: float
     """Start of its deadline, by `perf_counter`."""
+    wants_tensors: bool = False
+    """Whether its options ask for raw outputs."""
 
     def omit_outputs(self) -> PreparedRequest:
         """The same request, but the device does not send the model's outputs back."""
@@ -171,6 +181,7 @@ class PreparedRequest(msgspec.Struct, frozen=True):
             read_response,
             emulated=self.model.emulated,
             has_objects=self.submit.wants_objects,
+            has_map=self.submit.wants_map,
             omitted=omitted,
         )
         if self.input.items:
@@ -219,17 +230,10 @@ def prepare_request(
         ink=options.get("ink"),
         bgr=options.get("bgr", False),
     )
-    wants_tensors = options.get("tensors") or options.get("outputs")
-    wants_objects = manifest.is_detector and sent.image_size is not None and not wants_tensors
-    if options.get("duplicates") and not wants_objects:
-        raise InvalidInput(
-            "`duplicates` needs a detector and an image, and excludes `tensors` and `outputs`"
-        )
-
-    wanted = options.get("outputs", [])
-    if sent.is_text and not wants_tensors:
-        wanted = [manifest.output_names[index] for index in manifest.reading.outputs]
-    omitted = _list_omitted(manifest, wanted) if wanted else ()
+    wants_tensors = bool(options.get("tensors") or options.get("outputs"))
+    wants_objects, wants_map, omitted = _choose_outputs(
+        options, manifest, sent, wants_tensors=wants_tensors
+    )
     is_list = len(sent.items) > 1  # caches and lossy techniques are calibrated on single texts
     grace_s = 0.0 if options.get("deadline_s") else max(0.0, model.timeout_s - model.deadline_s)
     try:
@@ -248,15 +252,39 @@ def prepare_request(
             fresh=options.get("fresh", False) or is_list,
             max_similarity=options.get("max_similarity", 1.0),
             with_output=True,
-            wants_objects="all" if options.get("duplicates") else wants_objects,
+            wants_objects=wants_objects,
             label=options.get("label", ""),
             is_second_choice=is_second_choice,
             omitted=omitted,
+            wants_map=wants_map,
             confirms=True,
         )
     except ValueError as exc:
         raise InvalidInput(f"invalid option of a request: {exc}") from exc
-    return PreparedRequest(model, submit, sent, began_at_s)
+    return PreparedRequest(model, submit, sent, began_at_s, wants_tensors)
+
+
+def _choose_outputs(
+    options: RequestOptions, manifest: Manifest, sent: RequestInput, *, wants_tensors: bool
+) -> tuple[WantsObjects, bool, OmittedOutputs]:
+    """Whether a request wants objects, whether it wants a class map, and which outputs it omits."""
+    wants_findings = sent.image_size is not None and not wants_tensors
+    if manifest.is_detector and wants_findings:
+        return "all" if options.get("duplicates") else True, False, ()
+    if options.get("duplicates"):
+        raise InvalidInput(
+            "`duplicates` needs a detector and an image, and excludes `tensors` and `outputs`"
+        )
+
+    wanted = options.get("outputs", [])
+    if manifest.is_segmenter and (wants_findings or CLASS_MAP in wanted):
+        if set(wanted) - {CLASS_MAP}:
+            raise InvalidInput(f"the output {CLASS_MAP} comes alone; leave out it or the others")
+        return False, True, ()
+
+    if sent.is_text and not wants_tensors:
+        wanted = [manifest.output_names[index] for index in manifest.reading.outputs]
+    return False, False, _list_omitted(manifest, wanted) if wanted else ()
 
 
 def _list_omitted(manifest: Manifest, wanted: list[str]) -> OmittedOutputs:

@@ -36,6 +36,7 @@ if TYPE_CHECKING:
     from drlctl.client.client import Client
     from drlctl.client.responses import InferenceResponse
     from drlctl.client.submitter import RequestOptions
+    from drlctl.frontends.summary import ClassArea
     from drlctl.runtime.messages import Outcome
 
 DEFAULT_COUNT = 2000
@@ -191,11 +192,13 @@ def command(
             response = client.infer(Path(data), **options)
         except RequestFailed as exc:
             response = exc.response
+        areas = _list_areas(client, response)
     if output is not None and response.tensors:
         _save(response.tensors, output)
     if as_json:
-        print_json({**msgspec.structs.asdict(response), "tensors": _describe(response.tensors)})
+        _print_as_json(response, areas)
     else:
+        _print_areas(areas)
         _show(response)
     raise typer.Exit(0 if response.outcome.status in ANSWERED else 1)
 
@@ -338,6 +341,32 @@ def _format_values(tensor: np.ndarray) -> str:
         f"{value:.4g}" if isinstance(value, float) else str(value)
         for value in tensor.flat[:SHOWN_VALUES].tolist()
     )
+
+
+def _list_areas(client: Client, response: InferenceResponse) -> list[ClassArea]:
+    """The classes in a segmenter's map; none for other responses."""
+    from drlctl.frontends.summary import list_areas
+    from drlctl.runtime.artifacts.reading import CLASS_MAP
+
+    if CLASS_MAP not in response.tensors:
+        return []
+    manifest = client.describe(response.model, response.version)
+    return (
+        list_areas(response.tensors[CLASS_MAP], manifest.classes) if manifest.is_segmenter else []
+    )
+
+
+def _print_as_json(response: InferenceResponse, areas: list[ClassArea]) -> None:
+    described = msgspec.structs.asdict(response) | {"tensors": _describe(response.tensors)}
+    print_json(described | {"areas": areas} if areas else described)
+
+
+def _print_areas(areas: list[ClassArea]) -> None:
+    """Print the classes that cover the most pixels, and the number of the others."""
+    for area in areas[:SHOWN_OBJECTS]:
+        print_text(f"class       {area.name}  ({area.share:.1%} of the pixels)")
+    if len(areas) > SHOWN_OBJECTS:
+        print_text(f"others      {len(areas) - SHOWN_OBJECTS} classes; --json has them all")
 
 
 def _show(response: InferenceResponse) -> None:

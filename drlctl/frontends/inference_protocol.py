@@ -31,6 +31,7 @@ import numpy as np
 
 from drlctl.client.request_inputs import Data
 from drlctl.runtime.artifacts.manifest import Manifest
+from drlctl.runtime.artifacts.reading import CLASS_MAP
 from drlctl.runtime.artifacts.tensor_types import BYTES, DATATYPE_NAMES, DATATYPES, TensorType
 from drlctl.runtime.artifacts.text_input import TEXT_FIELDS
 from drlctl.runtime.errors import InvalidInput, InvalidTensor, describe_unknown_name
@@ -191,9 +192,10 @@ def read_request(
 
 def _check_outputs(request: InferenceRequest, manifest: Manifest) -> None:
     """Raise InvalidInput if the request wants an unknown output, or one in shared memory."""
+    names = (*manifest.output_names, CLASS_MAP) if manifest.is_segmenter else manifest.output_names
     for wanted in request.outputs or ():
-        if wanted.name not in manifest.output_names:
-            raise InvalidInput(describe_unknown_name("output", wanted.name, manifest.output_names))
+        if wanted.name not in names:
+            raise InvalidInput(describe_unknown_name("output", wanted.name, names))
         if wanted.parameters is not None and wanted.parameters.shared_memory_region:
             raise InvalidInput("shared memory is not supported; ask for binary outputs")
 

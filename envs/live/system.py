@@ -138,6 +138,7 @@ class LiveSystem:
         self._nodes = nodes
 
         self._wants_objects = manifest.is_detector
+        self._wants_map = manifest.is_segmenter
         kind = KINDS[BOXES] if manifest.is_detector else make_prediction_kind(manifest)
         needs_output = manifest.prediction_type != CLASS and examples.has_labels
         self._judged_kind = kind if needs_output else None
@@ -470,6 +471,7 @@ class LiveSystem:
             fresh=self._is_guest or due.is_repeated,
             with_output=self._judged_kind is not None,
             wants_objects=self._wants_objects,
+            wants_map=self._wants_map,
             version=self._version,
         )
 

@@ -25,7 +25,7 @@ import numpy as np
 from msgspec.structs import replace
 
 from drlctl.runtime.artifacts.losses import Allowance, Evidence
-from drlctl.runtime.artifacts.reading import Reading
+from drlctl.runtime.artifacts.reading import CLASS_MAP, MAP, Reading
 from drlctl.runtime.artifacts.tensor_types import TensorType
 from drlctl.runtime.artifacts.text_input import TextInput
 from drlctl.runtime.artifacts.text_list import has_list_form
@@ -455,6 +455,26 @@ class Manifest(msgspec.Struct, frozen=True, kw_only=True, dict=True):
     def is_detector(self) -> bool:
         """Whether it finds objects in images."""
         return bool(self.reading.boxes) and self.images is not None
+
+    @functools.cached_property
+    def is_segmenter(self) -> bool:
+        """Whether it gives a class to each pixel of an image, or logits of at least two classes.
+
+        A single channel is a mask, whose values matter.
+        """
+        if self.prediction_type != MAP or self.images is None or CLASS_MAP in self.output_names:
+            return False
+        if not self.variants[self.full_variant].outputs:  # it is still being built
+            return False
+        shape = self.map_output.shape
+        if "int" in self.map_output.dtype:
+            return len(shape) == 3 or (len(shape) == 4 and shape[1] == 1)
+        return self.map_output.dtype.startswith("float") and len(shape) == 4 and min(shape[1:]) > 1
+
+    @property
+    def map_output(self) -> TensorSpec:
+        """The output of the full model from which a class map is read, for a typical input."""
+        return self.variants[self.full_variant].outputs[-1][self.reading.outputs[0]]
 
     @functools.cached_property
     def inputs(self) -> tuple[TensorSpec, ...]:

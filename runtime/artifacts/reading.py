@@ -15,8 +15,12 @@ from drlctl.runtime.messages.common import Count, Fraction
 CLASS = "class"
 LABELS = "labels"
 BOXES = "boxes"
+MAP = "map"
 TENSORS = "tensors"
 """The kinds of predictions. The full list is in runtime/inference/quality.py."""
+
+CLASS_MAP = "class_map"
+"""The name of a segmenter's class for each pixel, beside the names of its outputs."""
 
 LOGITS = "logits"
 PROBABILITIES = "probabilities"

@@ -120,6 +120,11 @@ def has_compact(up: Connection, top: int) -> bool:
     return all(each.has_compact for each in on_the_way)
 
 
+def sends_class_maps(up: Connection | None) -> bool:
+    """Whether no server of a route is so old that it would send a segmenter's logits."""
+    return up is None or all(each.has_compact for each in up.servers.values())
+
+
 def _list_specs(request: Request) -> tuple[TensorSpec, ...]:
     """The tensors that are encoded. For an image file, those are its resized pixels."""
     return request.hosted.manifest.inputs if request.is_file else request.payload.specs

@@ -354,6 +354,8 @@ class Run(msgspec.Struct, frozen=True, kw_only=True, tag=True):
     """Whether it has several cores to itself. Otherwise it computes with one thread."""
     wants_objects: WantsObjects = False
     """Whether to return a detector's objects in place of its output tensors."""
+    wants_map: bool = False
+    """The same for a segmenter's class for each pixel."""
     omitted: OmittedOutputs = ()
     has_waited: bool = False
     """Whether it was queued while all workers were busy."""

@@ -21,7 +21,7 @@ from msgspec.structs import replace
 
 from drlctl.runtime.artifacts.manifest import Manifest
 from drlctl.runtime.core.admission import ROUNDING_S, refuse_if_late
-from drlctl.runtime.core.compact_inputs import has_compact
+from drlctl.runtime.core.compact_inputs import has_compact, sends_class_maps
 from drlctl.runtime.core.estimator import Estimator
 from drlctl.runtime.core.events import (
     Coded,
@@ -83,6 +83,7 @@ class Pipeline:
         """`scheduler`: that of another pipeline, which then starts and ends the jobs of both."""
         self.scheduler = scheduler or Scheduler(spec, models, out)
         self.estimator = Estimator(spec, self.scheduler, bytes_of)
+        self.estimator.sizes.gets_class_maps = lambda: sends_class_maps(peers.up)
         self.hooks = Hooks()
         self.on_send: Callable[[Attempt, Send], None] | None = None
         """Gets each Work that is sent. A device charges its energy and traffic with it."""

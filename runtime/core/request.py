@@ -68,6 +68,8 @@ class Request(msgspec.Struct, eq=False, kw_only=True):
     """Whether caches and filters are skipped."""
     wants_objects: WantsObjects = False
     """Whether it wants a detector's objects in place of the output tensors."""
+    wants_map: bool = False
+    """The same for a segmenter's class for each pixel."""
     omitted: OmittedOutputs = ()
     video: StreamFrame | None = None
     """On a device: its place in a stream, if the video codecs can take its input."""

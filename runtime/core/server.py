@@ -301,6 +301,7 @@ class ServerMachine:
             tenant=work.tenant,
             fresh=work.fresh or passes_packets,
             wants_objects=work.wants_objects,
+            wants_map=work.wants_map,
             omitted=work.omitted,
             sender=event.peer,
             key_name=event.member,

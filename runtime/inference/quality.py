@@ -23,9 +23,17 @@ import numpy as np
 
 from drlctl.runtime.artifacts.examples import sample_indices
 from drlctl.runtime.artifacts.manifest import Manifest
-from drlctl.runtime.artifacts.reading import BOXES, CLASS, LABELS, MIN_LABEL_PROBABILITY, TENSORS
+from drlctl.runtime.artifacts.reading import (
+    BOXES,
+    CLASS,
+    LABELS,
+    MAP,
+    MIN_LABEL_PROBABILITY,
+    TENSORS,
+)
 from drlctl.runtime.errors import InvalidInput
 from drlctl.runtime.inference.boxes import find_objects, match_objects
+from drlctl.runtime.inference.class_maps import read_class_map
 
 MAX_VALUES = 16_384
 """Largest number of positions or values that are compared. Larger tensors are sampled evenly."""
@@ -93,7 +101,8 @@ class Kind(NamedTuple):
 def make_prediction_kind(manifest: Manifest) -> Kind:
     """The kind of a model's predictions.
 
-    It summarises all outputs of an exit, and raises InvalidInput if they are of another kind.
+    It summarises all outputs of an exit, or a segmenter's class map, and raises InvalidInput if
+    they are of another kind.
     """
     kind = KINDS[manifest.prediction_type]
     reading = manifest.reading
@@ -105,6 +114,8 @@ def make_prediction_kind(manifest: Manifest) -> Kind:
             return kind.summarise([reading.expand_scores(outputs[reading.outputs[0]])])
         if manifest.prediction_type == LABELS:
             return kind.summarise([reading.to_probabilities(outputs[reading.outputs[0]], LABELS)])
+        if manifest.is_segmenter and (class_map := read_class_map(manifest, outputs)) is not None:
+            return kind.summarise([class_map])
         return kind.summarise([outputs[index] for index in reading.outputs])
 
     return kind._replace(summarise=summarise)
@@ -258,7 +269,7 @@ KINDS = {
         "a missing or additional object (in part, by its F1 score)",
         1.0,
     ),
-    "map": Kind(_make_class_map, compute_lowest_iou, "an IoU below 0.75 for a class", 0.75),
+    MAP: Kind(_make_class_map, compute_lowest_iou, "an IoU below 0.75 for a class", 0.75),
     "sequence": Kind(_make_class_sequence, _is_equal, "another class at a position", 1.0),
     "embedding": Kind(_sample_values, cosine_similarity, "a cosine similarity below 0.99", 0.99),
     TENSORS: Kind(

@@ -199,6 +199,11 @@ class Submit(Tagged, kw_only=True):
     """
     video: SubmittedFrame | None = None
     """The packets of a video's frame. Only a device with `has_video` takes them."""
+    wants_map: bool = False
+    """Whether to return a segmenter's class for each pixel, in place of the network's tensors.
+
+    An older node sends the tensors all the same.
+    """
 
     def __post_init__(self) -> None:
         # The fast comparison runs for every message. The slower call only names the wrong field.
@@ -321,6 +326,8 @@ class Work(Tagged, kw_only=True, omit_defaults=True):
     It replaces `budget_s`, because it stays correct however long this message takes.
     """
     omitted: OmittedOutputs = ()
+    """As in Submit."""
+    wants_map: bool = False
     """As in Submit."""
 
 

@@ -212,7 +212,7 @@ class NodeTelemetry(msgspec.Struct, frozen=True, kw_only=True):
     has_video: bool | msgspec.UnsetType = msgspec.UNSET
     """Whether it has the video codecs, which need PyAV."""
     has_compact: bool | msgspec.UnsetType = msgspec.UNSET
-    """Whether it reads the codec `compact`. Older and simulated nodes do not."""
+    """Whether it reads the codec `compact`, and sends class maps. Older nodes do neither."""
 
     def get_capacity(self, version: str) -> CapacityReport:
         """The node's capacity for a version of a model."""

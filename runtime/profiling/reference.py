@@ -89,7 +89,7 @@ def build_manifest_profile(manifest: Manifest) -> Profile:
         exit_ends=manifest.exit_ends,
         evidence=manifest.evidence,
         variants={name: _build_variant_profile(manifest, name) for name in names},
-        result_bytes=expect_result_bytes(manifest, manifest.is_detector),
+        result_bytes=expect_result_bytes(manifest, manifest.is_detector, wants_map=True),
         uplink=USUAL_LINK,
         wan=USUAL_LINK,
         overheads=USUAL_OVERHEADS,

@@ -74,6 +74,7 @@ OPTIONS = (
     "exact",
     "fresh",
     "bgr",
+    "tensors",
 )
 """The names in RequestOptions that a query or the parameters of a request may have."""
 TRITON_PARAMETERS = ("binary_data_output", "priority", "timeout")

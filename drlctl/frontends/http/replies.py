@@ -72,7 +72,9 @@ class Replier:
         if self.asked is not None:
             return self._build_tensors(response, self.asked, named)
 
-        findings = report_findings(response, self.prepared.model.manifest)
+        findings = report_findings(
+            response, self.prepared.model.manifest, with_outputs=self.prepared.wants_tensors
+        )
         return respond_json({**named, **findings, "parameters": self._report_until_now(response)})
 
     def _build_tensors(

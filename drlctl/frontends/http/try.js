@@ -38,7 +38,28 @@ function decisionText({ model_version, parameters: how }) {
       `${how.uplink_bytes.toLocaleString("en")} bytes left the device. Version ${model_version}.`));
 }
 
-async function drawImage(file, objects) {
+const classColour = (number) => `hsl(${number * 137.5 + 36} 85% 50%)`;
+
+function areaRow({ name, number, share }) {
+  const row = shareRow({ name, probability: share });
+  row.firstChild.prepend(Object.assign(html("span", "", "■ "), { style: `color: ${classColour(number)}` }));
+  return row;
+}
+
+function drawMap(pen, scale, { outputs: [{ shape: [, height, width], data }], placement: at }) {
+  const map = new OffscreenCanvas(width, height).getContext("2d");
+  for (let start = 0, end = 1; start < data.length; end++) {
+    if (end % width && data[end] === data[start]) continue;
+    map.fillStyle = classColour(data[start]);
+    map.fillRect(start % width, Math.floor(start / width), end - start, 1);
+    start = end;
+  }
+  const [across, down] = [scale / at.scale_x, scale / at.scale_y];
+  Object.assign(pen, { globalAlpha: 0.5, imageSmoothingEnabled: false });
+  pen.drawImage(map.canvas, -at.offset_x * across, -at.offset_y * down, width * across, height * down);
+}
+
+async function drawImage(file, response) {
   const image = await createImageBitmap(file).catch(() => null);  // the device reads more formats than a browser
   canvas.hidden = !image;
   if (!image) return;
@@ -46,7 +67,8 @@ async function drawImage(file, objects) {
   Object.assign(canvas, { width: image.width * scale, height: image.height * scale });
   const pen = Object.assign(canvas.getContext("2d"), { strokeStyle: "#e69f00", lineWidth: 4, font: "bold 24px system-ui" });
   pen.drawImage(image, 0, 0, canvas.width, canvas.height);
-  for (const { name, corners } of [...objects].reverse()) {  // the most likely on top
+  if (response.areas) drawMap(pen, scale, response);
+  for (const { name, corners } of [...response.objects ?? []].reverse()) {  // the most likely on top
     const [x1, y1, x2, y2] = corners.map((each) => each * scale);
     pen.strokeRect(x1, y1, x2 - x1, y2 - y1);
     pen.fillStyle = pen.strokeStyle;
@@ -59,6 +81,7 @@ async function drawImage(file, objects) {
 function describe(response) {
   const found = [...response.classes, ...response.objects.slice(0, SHOWN_OBJECTS)].map(shareRow);
   if (response.objects.length > SHOWN_OBJECTS) found.push(html("p", "soft", `And ${response.objects.length - SHOWN_OBJECTS} more.`));
+  found.push(...(response.areas ?? []).slice(0, SHOWN_OBJECTS).map(areaRow));
   const outputs = (response.outputs ?? []).map(({ name, datatype, shape }) => html("p", "", `${name}: ${datatype}[${shape}]`));
   const shown = found.length || outputs.length ? [...found, ...outputs] : [html("p", "", "Nothing was found.")];
   return [html("div", "", shown), html("div", "", decisionText(response), response.notes.map((note) => html("p", "soft", `Note: ${note}.`)))];
@@ -71,7 +94,7 @@ async function send(file) {
     .then((reply) => reply.json())
     .catch(() => ({ error: "The device is not responding." }));
   if (file !== latest) return;
-  await drawImage(file, response.objects ?? []);
+  await drawImage(file, response);
   result.replaceChildren(...(response.error ? [html("span", "bad", response.error)] : describe(response)));
 }
 

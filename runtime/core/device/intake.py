@@ -131,6 +131,7 @@ class Intake:
             fresh=submit.fresh or submit.exact,
             wants_exact=submit.exact or not (is_file or manifest.fits_all_variants(payload.specs)),
             wants_objects=submit.wants_objects,
+            wants_map=submit.wants_map,
             omitted=submit.omitted,
             video=frame,
             sender=event.peer,
@@ -213,7 +214,9 @@ class Intake:
 def _check_wanted_outputs(
     submit: Submit, manifest: Manifest, payload: Payload, *, is_file: bool
 ) -> None:
-    """Raise InvalidInput if the model cannot give objects, or omit outputs, as the client asks."""
+    """Raise InvalidInput unless the model can give objects or a map, or omit outputs, as asked."""
+    if submit.wants_map and not manifest.is_segmenter:
+        raise InvalidInput("wants_map needs a segmenter; request the tensors instead")
     if submit.wants_objects:
         is_one_image = is_file or payload.specs == manifest.inputs
         if not manifest.is_detector or not is_one_image:
@@ -224,7 +227,7 @@ def _check_wanted_outputs(
 
     if submit.omitted:
         optional = list_optional_outputs(manifest)
-        if submit.wants_objects or not set(submit.omitted) <= set(optional):
+        if submit.wants_objects or submit.wants_map or not set(submit.omitted) <= set(optional):
             raise InvalidInput(
                 f"a request for tensors may omit only the outputs {optional}, got {submit.omitted}"
             )

@@ -27,6 +27,7 @@ from drlctl.runtime.core.request import Attempt, Failed, Request, Response
 from drlctl.runtime.energy.model import ComputePower, RadioPower
 from drlctl.runtime.energy.radio import Radio, Transmission
 from drlctl.runtime.inference.boxes import are_objects
+from drlctl.runtime.inference.class_maps import has_class_map
 from drlctl.runtime.inference.predictions import find_best_class, is_prediction
 from drlctl.runtime.messages import (
     ANSWERED,
@@ -90,6 +91,13 @@ def read_objects(
     The result is None if the exit or the objects are invalid.
     """
     if 0 <= exit < len(manifest.exit_ends) and are_objects(try_unpack(objects)):
+        return ExitPrediction(prediction=None, confidence=None, exit=exit)
+    return None
+
+
+def read_map(manifest: Manifest, variant: str, exit: int, found: Payload) -> ExitPrediction | None:
+    """Read the response to a request that wants a class map; None if it is invalid."""
+    if has_class_map(manifest, variant, exit, try_unpack(found)):
         return ExitPrediction(prediction=None, confidence=None, exit=exit)
     return None
 

@@ -39,6 +39,7 @@ from drlctl.runtime.core.device.observer import Observer
 from drlctl.runtime.core.device.outcomes import (
     ReadPrediction,
     name_losses,
+    read_map,
     read_objects,
     read_prediction,
 )
@@ -471,6 +472,8 @@ class RequestFlow:
             read: ReadPrediction = partial(read_prediction, omitted=request.omitted)
         elif request.wants_objects:
             read = read_objects
+        elif request.wants_map:
+            read = read_map
         else:
             read = self.read
 

@@ -216,6 +216,7 @@ class Peer:
             tenant=request.tenant,
             fresh=request.fresh,
             wants_objects=request.wants_objects,
+            wants_map=request.wants_map,
             omitted=request.omitted,
             version=request.hosted.version,
             attempt=self.abandoned.get(request.request_id, 0),

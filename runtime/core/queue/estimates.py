@@ -5,12 +5,15 @@ Compressed sizes come from earlier messages.
 
 from __future__ import annotations
 
+from collections.abc import Callable
+
 import numpy as np
 
 from drlctl.runtime.artifacts.manifest import Manifest
 from drlctl.runtime.core.compact_inputs import CompactForecasts
 from drlctl.runtime.core.node_spec import DEVICE, Plan
 from drlctl.runtime.core.request import Request
+from drlctl.runtime.inference.class_maps import describe_class_map
 from drlctl.runtime.inference.predictions import omit_outputs
 from drlctl.runtime.messages import Decision, Result, Span, Speed
 from drlctl.runtime.messages.common import OmittedOutputs, WantsObjects
@@ -33,6 +36,9 @@ MAX_RESPONSE_SIZES = 1024
 Clients choose the outputs, and could otherwise fill the memory. At the limit all sizes are
 forgotten, so it should be far above the number in ordinary use.
 """
+
+_ResponseKind = tuple[str, WantsObjects, OmittedOutputs, bool]
+"""`HostedModel.key`, what the request wants, and whether it gets a class map."""
 
 
 def estimate_work(request: Request, plan: Plan, tier: int, speed: Speed) -> tuple[float, float]:
@@ -63,9 +69,14 @@ def expect_result_bytes(
     wants_objects: WantsObjects,
     bytes_of: BytesOf = count_sealed_bytes,
     omitted: OmittedOutputs = (),
+    *,
+    wants_map: bool = False,
 ) -> int:
-    """Size of a Result message with the outputs of the last exit, or with ten objects."""
-    if wants_objects:
+    """Size of a Result message with the last exit's outputs, ten objects, or a class map."""
+    if wants_map and manifest.is_segmenter:
+        class_map = describe_class_map(manifest)
+        outputs = [np.zeros(class_map.shape, class_map.dtype)]
+    elif wants_objects:
         outputs = [np.zeros((10, 6), np.float32)]
     else:
         first_variant = next(iter(manifest.variants.values()))
@@ -80,10 +91,12 @@ class PayloadSizes:
 
     def __init__(self, bytes_of: BytesOf = count_sealed_bytes) -> None:
         self.compact = CompactForecasts()
+        self.gets_class_maps: Callable[[], bool] = lambda: True
+        """Tells whether the servers send them. Older ones send the logits."""
         self._bytes_of = bytes_of
         self._known: dict[tuple[str, str, int, str], float] = {}
         """(model version, variant, partition point, codec) -> tensor bytes for a typical input."""
-        self._responses: dict[tuple[str, WantsObjects, OmittedOutputs], tuple[int, float]] = {}
+        self._responses: dict[_ResponseKind, tuple[int, float]] = {}
         """The size of the latest Result, and the scale of its request."""
 
     def estimate_bytes(self, request: Request, decision: Decision, cut: int) -> int:
@@ -124,12 +137,16 @@ class PayloadSizes:
 
     def estimate_response_bytes(self, request: Request) -> int:
         """Expected size of a server's Result. It is assumed to grow with the input."""
-        key = request.hosted.key, request.wants_objects, request.omitted
+        key = self._classify_response(request)
         if key not in self._responses:
             if len(self._responses) >= MAX_RESPONSE_SIZES:
                 self._responses.clear()
             typical_bytes = expect_result_bytes(
-                request.hosted.manifest, request.wants_objects, self._bytes_of, request.omitted
+                request.hosted.manifest,
+                request.wants_objects,
+                self._bytes_of,
+                request.omitted,
+                wants_map=key[-1],
             )
             self._responses[key] = (typical_bytes, 1.0)
 
@@ -139,8 +156,12 @@ class PayloadSizes:
     def record_response(self, request: Request, num_bytes: int) -> None:
         """Record the size of a Result, unless its input had the typical size."""
         if request.scale != 1:
-            key = request.hosted.key, request.wants_objects, request.omitted
+            key = self._classify_response(request)
             self._responses[key] = (num_bytes, request.scale)
+
+    def _classify_response(self, request: Request) -> _ResponseKind:
+        gets_map = request.wants_map and self.gets_class_maps()
+        return request.hosted.key, request.wants_objects, request.omitted, gets_map
 
 
 def _is_sent_unchanged(request: Request, codec: str) -> bool:

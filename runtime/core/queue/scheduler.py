@@ -248,6 +248,7 @@ class Scheduler:
             codec=decision.codec,
             slowdown=self._spec.slowdown,
             wants_objects=request.wants_objects,
+            wants_map=request.wants_map,
             omitted=request.omitted,
             has_waited=len(self.running) >= self.pool.num_workers,
             scale=request.scale,

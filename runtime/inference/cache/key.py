@@ -43,6 +43,7 @@ class Question(msgspec.Struct, frozen=True, kw_only=True):
     `all` keeps the duplicates.
     """
     omitted: OmittedOutputs = ()
+    wants_map: bool = False
 
     @property
     def num_bytes(self) -> int:
@@ -60,6 +61,7 @@ def make_question(
     tenant: str,
     stage: int = 0,
     wants_objects: WantsObjects = False,
+    wants_map: bool = False,
     omitted: OmittedOutputs = (),
 ) -> Question:
     """The question for the tensors of cut `stage` under a decision."""
@@ -75,6 +77,7 @@ def make_question(
         codec=decision.codec if lossy_cuts else IDENTITY,
         lossy_cuts=lossy_cuts,
         wants_objects=wants_objects,
+        wants_map=wants_map,
         omitted=omitted,
     )
 

@@ -233,6 +233,7 @@ class Auditor(Extension, RequestHook[DeviceRequest]):
             tenant=original.tenant,
             fresh=True,
             wants_objects=original.wants_objects,
+            wants_map=original.wants_map,
             omitted=original.omitted,
             sender=b"",
             arrived_at_s=at_s,

@@ -27,6 +27,7 @@ from drlctl.runtime.core.request import Attempt, Request, Response
 from drlctl.runtime.inference.boxes import are_objects
 from drlctl.runtime.inference.cache import CacheConfig, ResultCache, Sketcher, make_question
 from drlctl.runtime.inference.cache.key import Question
+from drlctl.runtime.inference.class_maps import has_class_map
 from drlctl.runtime.inference.predictions import is_prediction
 from drlctl.runtime.messages import Decision, StatusReport, extract_client
 from drlctl.runtime.transport.codecs.payload import pack, try_unpack
@@ -135,6 +136,7 @@ def _make_question(request: Request, decision: Decision) -> Question:
         tenant=request.tenant,
         stage=request.stage,
         wants_objects=request.wants_objects,
+        wants_map=request.wants_map,
         omitted=request.omitted,
     )
 
@@ -142,6 +144,10 @@ def _make_question(request: Request, decision: Decision) -> Question:
 def _fits(manifest: Manifest, question: Question, tensors: list[np.ndarray]) -> bool:
     if question.wants_objects:
         return are_objects(tensors)
+    if question.wants_map:
+        return manifest.is_segmenter and has_class_map(
+            manifest, question.variant, question.exit, tensors
+        )
     if manifest.own_outputs:
         return is_prediction(
             manifest,

@@ -49,6 +49,7 @@ class StreamName(NamedTuple):
     stream: str
     wants_objects: WantsObjects = False
     omitted: OmittedOutputs = ()
+    wants_map: bool = False
 
 
 class Streams:
@@ -179,4 +180,5 @@ def _name_stream(request: DeviceRequest) -> StreamName:
         request.submit.stream,
         request.wants_objects,
         request.omitted,
+        request.wants_map,
     )

@@ -34,6 +34,7 @@ from drlctl.runtime.host.durations import ShortestDurations
 from drlctl.runtime.host.limits import count_usable_cores
 from drlctl.runtime.inference.batching import estimate_batch_s
 from drlctl.runtime.inference.boxes import find_objects
+from drlctl.runtime.inference.class_maps import read_class_map
 from drlctl.runtime.inference.early_exit import run_segment
 from drlctl.runtime.inference.engine import Engine
 from drlctl.runtime.inference.predictions import is_prediction, omit_outputs
@@ -207,13 +208,17 @@ class ComputeWorker:
         )
 
     def _pack_response(self, job: Run, exit: int, outputs: Sequence[np.ndarray]) -> Payload:
-        """The outputs of an exit, or the objects in them.
+        """The outputs of an exit, or the objects or the class map in them.
 
-        Broken outputs must not pass for an image without objects.
+        Broken outputs must not pass for an image without objects. Logits with NaN are sent as they
+        are, and the device finds out whether the input is to blame.
         """
+        manifest = self._engines[job.model].manifest
+        if job.wants_map and manifest.is_segmenter:
+            class_map = read_class_map(manifest, outputs)
+            return pack(outputs if class_map is None else [class_map])
         if not job.wants_objects:
             return pack(omit_outputs(outputs, job.omitted))
-        manifest = self._engines[job.model].manifest
         if not is_prediction(manifest, job.variant, exit, outputs):
             raise SystemFailure(
                 "the detector's outputs have the wrong type or shape, or are not finite"

@@ -28,6 +28,7 @@ from drlctl.runtime.messages.goals import AuditView, GoalView
 from drlctl.runtime.node.features.audits import PATIENCE_S, URGENT_AFTER, Auditor, _summarise
 from drlctl.runtime.profiling.reference import build_manifest_profile
 from drlctl.runtime.transport.codecs.payload import pack
+from drlctl.runtime.transport.codecs.raw import make_tensor_spec
 from tests.support.core.idle import run_idle
 from tests.support.core.machines import (
     computed,
@@ -38,6 +39,7 @@ from tests.support.core.machines import (
     sent,
     submit,
 )
+from tests.support.models.segmenters import make_segmenter_manifest
 from tests.support.policies.lossy import EVIDENCE, EXACT, INT8, OWN, scenario_of
 
 AUDITED = ('lossy.under_pressure=["all"]', "workload.max_similarity=0")
@@ -270,6 +272,20 @@ def test_every_example_of_a_batch_can_be_audited() -> None:
     ]
     logits = pack([np.diag(np.float32([1, 9, 1]))])
     assert [_summarise(request, logits).prediction for request in requests] == [0, 1, 2]
+
+
+def test_an_audit_compares_a_class_map_with_an_older_servers_logits() -> None:
+    logits = np.random.default_rng(0).random((1, 5, 32, 64), np.float32)
+    manifest = make_segmenter_manifest(make_tensor_spec(logits))
+    request = SimpleNamespace(
+        hosted=SimpleNamespace(manifest=manifest),
+        wants_objects=False,
+        omitted=(),
+        payload=pack([np.zeros(manifest.input.shape, np.uint8)]),
+    )
+    class_map = logits.argmax(1).astype(np.uint8)
+    for outputs in (class_map, logits):
+        assert (_summarise(request, pack([outputs])).prediction == class_map.reshape(-1)).all()
 
 
 def test_heartbeats_count_for_the_energy_budget_at_once_and_only_once() -> None:

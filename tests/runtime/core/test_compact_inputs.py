@@ -11,13 +11,14 @@ from msgspec.structs import replace
 
 from drlctl.runtime.core import compact_inputs
 from drlctl.runtime.core.events import Computed, Run, Send
-from drlctl.runtime.messages import Decision, Observation, Work
+from drlctl.runtime.messages import Decision, Observation, TensorSpec, Work
 from drlctl.runtime.transport.codecs.payload import Payload, pack, unpack
 from tests.support.core.exact_site import IN_CLOUD, ON_EDGE, ExactSite
 from tests.support.core.video_site import make_image_manifest
 from tests.support.faults.machines import Worker
 from tests.support.faults.network import CLOUD, DEVICE, EDGE
 from tests.support.models.photos import make_photo
+from tests.support.models.segmenters import make_segmenter_manifest
 
 MANIFEST = make_image_manifest((1, 3, 96, 96))
 COMPACT = replace(ON_EDGE, codec="compact")
@@ -129,3 +130,19 @@ def test_an_edge_forwards_it_to_no_cloud_that_has_become_an_older_one() -> None:
     assert "without the codec compact" in outcome.message
     assert len(site.works) == 1
     assert site.started[DEVICE]
+
+
+@pytest.mark.parametrize(("older", "bytes_per_pixel"), [((), 1), ((EDGE,), 84)])
+def test_a_device_expects_logits_from_an_older_server(
+    older: tuple[str, ...], bytes_per_pixel: int
+) -> None:
+    manifest = make_segmenter_manifest(TensorSpec(shape=(1, 21, 32, 64), dtype="float32"))
+    specs = {name: {"has_compact": name not in older} for name in ExactSite.names}
+    site = ExactSite(ON_EDGE, manifest=manifest, **specs)
+    site.processes[EDGE]._worker = Worker(EDGE, site.rng, manifest)  # it sends logits
+    site.request(tensor=SMALL_FILE, wants_map=True)
+
+    assert [outcome.status for outcome in site.finish()] == ["ok"]
+    assert site.seen[0].response_bytes == pytest.approx(bytes_per_pixel * 32 * 64, abs=300)
+    (work,) = site.list_messages(Work)
+    assert (work.wants_map, work.wants_objects) == (True, False)
