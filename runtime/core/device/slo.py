@@ -24,6 +24,7 @@ from drlctl.runtime.core.machine import NodeMachine
 from drlctl.runtime.core.streams import VideoLoad, VideoStreams
 from drlctl.runtime.messages import ANSWERED, Outcome, Status
 from drlctl.runtime.messages.feedback import MAX_AMOUNT, MAX_TOTALS, ReleaseTotals
+from drlctl.runtime.messages.offers import CodecOffer
 
 # This value is a judgement, and does not come from a measurement.
 SHORTEST_SHARE = 0.9
@@ -49,6 +50,9 @@ class InputSize(NamedTuple):
     """That of its stream, if it is a frame that can go as its source's packets."""
     is_paced: bool = False
     """Whether it is a frame from drlctl's reader, which sends only as many as find room."""
+    wants_map: bool = False
+    offers: tuple[CodecOffer, ...] = ()
+    """Those of its observation."""
 
 
 class SloCounter:
@@ -153,6 +157,8 @@ class SloCounter:
             if has_packets
             else None,
             is_paced=has_packets or submit.num_carried is not None,
+            wants_map=request.wants_map,
+            offers=() if request.observation is None else request.observation.offers,
         )
 
     def _is_experiment(self, caller: KnownClient) -> bool:

@@ -24,6 +24,7 @@ from drlctl.runtime.core.machine import NodeMachine
 from drlctl.runtime.core.node_spec import DEVICE, EDGE, HostedModel
 from drlctl.runtime.core.policy import DevicePolicy, RequestLimits
 from drlctl.runtime.core.streams import VideoLoad, VideoStreams
+from drlctl.runtime.inference.class_maps import describe_class_map
 from drlctl.runtime.messages import MAX_NAME_CHARS, Decision, NodeTelemetry, Speed, TensorSpec
 from drlctl.runtime.messages.common import LossLevel
 from drlctl.runtime.messages.verdict import (
@@ -36,6 +37,7 @@ from drlctl.runtime.messages.verdict import (
     SloVerdict,
 )
 from drlctl.runtime.transport.codecs import find_codec
+from drlctl.runtime.transport.codecs.compact import COMPACT
 from drlctl.runtime.transport.codecs.payload import IDENTITY
 from drlctl.runtime.transport.codecs.video import CAMERA
 from drlctl.runtime.transport.frames import HEADER_BYTES
@@ -62,6 +64,16 @@ class MeasuredServer(NamedTuple):
     round_trip_s: float = 0.0
     wan_bytes_per_s: float = math.inf
     """The bandwidth from the edge to this server; infinite for the edge itself."""
+
+
+class _Form(NamedTuple):
+    """One way in which an input can reach a server."""
+
+    compute_s: float
+    """The time on all machines."""
+    num_bytes: float
+    steady_bytes_per_s: float = 0.0
+    """The traffic of the running videos."""
 
 
 class Measurements(NamedTuple):
@@ -213,8 +225,15 @@ def _find_input(
 ) -> InputSize:
     """The last input or an assumed one. If it can go as packets, with the load of all videos."""
     size = measured.last_input or InputSize(
-        _count_bytes(manifest.inputs), is_file=False, scale=1.0, wants_objects=manifest.is_detector
+        _count_bytes(manifest.inputs),
+        is_file=False,
+        scale=1.0,
+        wants_objects=manifest.is_detector,
+        wants_map=manifest.is_segmenter,
     )
+    if not any(each.codec == COMPACT for each in allowed):
+        size = size._replace(offers=())
+
     has_codec = any(each.codec == CAMERA for each in allowed)
     reachable = [server.telemetry for server in measured.servers if server.telemetry is not None]
     has_decoder = not reachable or any(telemetry.has_video for telemetry in reachable)
@@ -326,19 +345,54 @@ def _time_server(
         compute_s += _estimate_compute_s(hosted, device, decision, DEVICE, size)
 
     info = manifest.variants[decision.variant]
-    sent_bytes = size.scale * _count_bytes(info.cuts[cut]) if cut else size.num_bytes
-    steady_bytes_per_s = 0.0
-    if size.video is not None and server.telemetry.has_video and not cut:
-        sent_bytes, steady_bytes_per_s = size.video
+    if cut:
+        forms = [_Form(compute_s, size.scale * _count_bytes(info.cuts[cut]))]
+    elif size.video is not None and server.telemetry.has_video:
+        forms = [_Form(compute_s, *size.video)]
+    else:
+        compact = _find_compact_form(hosted, decision, server.telemetry, device, size)
+        forms = [_Form(compute_s, size.num_bytes), *compact]
 
-    response_bytes = 0 if size.wants_objects else size.scale * _count_bytes(info.outputs[-1])
-    num_bytes = sent_bytes + response_bytes + 2 * HEADER_BYTES
-    left_s = (
-        limits.deadline_s - compute_s - server.round_trip_s - num_bytes / server.wan_bytes_per_s
-    )
+    response_bytes = _count_response_bytes(manifest, server.telemetry, size)
+    times = [_time_transfer(server, limits, form, response_bytes) for form in forms]
+    return min(times, key=lambda each: each.needed_bytes_per_s or math.inf)
+
+
+def _find_compact_form(
+    hosted: HostedModel,
+    decision: Decision,
+    server: NodeTelemetry,
+    device: NodeTelemetry,
+    size: InputSize,
+) -> list[_Form]:
+    """The input in the codec `compact`, if that was offered. The device then decodes a file."""
+    offer = next((each for each in size.offers if each.codec == COMPACT), None)
+    if offer is None or not server.has_compact or hosted.version not in device.speeds:
+        return []
+    device_s = _estimate_compute_s(hosted, device, decision, DEVICE, size) + offer.worker_s
+    server_s = _estimate_compute_s(hosted, server, decision, EDGE, size._replace(is_file=False))
+    return [_Form(device_s + offer.coding_s + server_s, offer.num_bytes - HEADER_BYTES)]
+
+
+def _count_response_bytes(manifest: Manifest, server: NodeTelemetry, size: InputSize) -> float:
+    if size.wants_objects:
+        return 0.0
+    if size.wants_map and server.has_compact:
+        return size.scale * _count_bytes([describe_class_map(manifest)])
+    return size.scale * _count_bytes(manifest.variants[manifest.full_variant].outputs[-1])
+
+
+def _time_transfer(
+    server: MeasuredServer, limits: RequestLimits, form: _Form, response_bytes: float
+) -> ServerTime:
+    """The bandwidth with which an input in this form is on time."""
+    num_bytes = form.num_bytes + response_bytes + 2 * HEADER_BYTES
+    wan_s = num_bytes / server.wan_bytes_per_s
+    left_s = limits.deadline_s - form.compute_s - server.round_trip_s - wan_s
     if left_s < SHORTEST_S:
-        return ServerTime(server.name, "too slow", compute_s)
-    return ServerTime(server.name, "usable", compute_s, max(num_bytes / left_s, steady_bytes_per_s))
+        return ServerTime(server.name, "too slow", form.compute_s)
+    needed_bytes_per_s = max(num_bytes / left_s, form.steady_bytes_per_s)
+    return ServerTime(server.name, "usable", form.compute_s, needed_bytes_per_s)
 
 
 def _find_offload(manifest: Manifest, max_similarity: float) -> Decision | None:

@@ -20,13 +20,15 @@ from drlctl.runtime.core.node_spec import HostedModel
 from drlctl.runtime.core.policy import RequestLimits
 from drlctl.runtime.core.streams import VideoLoad
 from drlctl.runtime.media.video import read_frames
-from drlctl.runtime.messages import Decision, NodeTelemetry, Pin, Pong, Speed, Status
+from drlctl.runtime.messages import Decision, NodeTelemetry, Pin, Pong, Speed, Status, TensorSpec
 from drlctl.runtime.messages.goals import DeviceGoals
+from drlctl.runtime.messages.offers import CodecOffer
 from drlctl.runtime.messages.verdict import SloVerdict, summarise_verdicts
 from drlctl.runtime.transport.frames import HEADER_BYTES
 from tests.support.core.exact_site import ON_EDGE
 from tests.support.core.machines import LOGITS, computed, make_device, received, submit
 from tests.support.core.video_site import VideoSite, write_clip
+from tests.support.models.segmenters import make_segmenter_manifest
 from tests.support.policies.lossy import EXACT, FULL, INT8, OWN
 
 
@@ -282,3 +284,35 @@ def test_a_site_shows_its_worst_device() -> None:
     }
     (summary,) = summarise_verdicts(verdicts)
     assert summary.describe()[0].startswith("tiny on slow, the worst of 3 devices: ")
+
+
+def find_needed_bytes_per_s(size: InputSize, manifest: Manifest, *, is_older: bool) -> float:
+    """The edge leaves 400 ms of the SLO."""
+    speeds = {manifest.version: Speed((("fp32", 0.08 / manifest.full_reference_s),))}
+    telemetry = NodeTelemetry(tier="edge", speeds=speeds, has_compact=not is_older)
+    servers = [MeasuredServer("hall", telemetry, 0.02)]
+    decisions = EXACT, replace(EXACT, cuts=(0, 0), codec="compact")
+    verdict = judge(RequestLimits(0.5), 0.62, manifest, decisions, servers=servers, last_input=size)
+    return verdict.servers[0].needed_bytes_per_s
+
+
+@pytest.mark.parametrize(
+    ("worker_s", "is_older", "bytes_per_s"),
+    [(0.2, False, 10_000 / 0.2), (0.39, False, 50_000 / 0.4), (0.2, True, 50_000 / 0.4)],
+)
+def test_the_compact_form_counts_if_it_needs_less_bandwidth(
+    worker_s: float, bytes_per_s: float, *, is_older: bool
+) -> None:
+    offer = CodecOffer("compact", "edge", 10_000 - HEADER_BYTES, worker_s=worker_s)
+    needed = find_needed_bytes_per_s(INPUT._replace(offers=(offer,)), OWN, is_older=is_older)
+    assert needed == pytest.approx(bytes_per_s, rel=1e-3)
+
+
+@pytest.mark.parametrize(("is_older", "bytes_per_pixel"), [(False, 1), (True, 84)])
+def test_a_segmenter_needs_the_bandwidth_of_its_map(
+    bytes_per_pixel: int, *, is_older: bool
+) -> None:
+    manifest = make_segmenter_manifest(TensorSpec(shape=(1, 21, 32, 64), dtype="float32"))
+    size = INPUT._replace(wants_objects=False, wants_map=True)
+    needed = find_needed_bytes_per_s(size, manifest, is_older=is_older)
+    assert needed == pytest.approx((50_000 + bytes_per_pixel * 32 * 64) / 0.4)
