@@ -40,6 +40,7 @@ from drlctl.envs.observation_batch import RawState
 from drlctl.policy.drift import MAX_ADJUSTED, MAX_DRIFT, DriftWatch
 from drlctl.policy.model_policy import ModelPolicy, open_policy
 from drlctl.policy.named_policies import NamedPolicy, NamedPolicyProcess, find_allowed
+from drlctl.policy.stable_decisions import StableDecisions
 from drlctl.runtime.artifacts.losses import DEFAULT_ALLOWANCE, Allowance
 from drlctl.runtime.artifacts.manifest import Manifest
 from drlctl.runtime.core.peers.neighbours import MAX_NEIGHBOURS
@@ -91,8 +92,8 @@ class RunningPolicy:
         self._allowance: Allowance | None = None
         self._degraded: dict[Decision, float] = {}
         """The expected error of each degraded decision."""
-        self._network = BundlePolicy(policy.bundle)
-        self._recent_networks: deque[BundlePolicy] = deque(maxlen=MAX_ADJUSTED)
+        self._network = StableDecisions(BundlePolicy(policy.bundle))
+        self._recent_networks: deque[StableDecisions] = deque(maxlen=MAX_ADJUSTED)
         self._named_policy = named_policy
         self._errors: deque[str] = deque(maxlen=NUM_RECENT)
         """For each of the last requests, why the policy failed; empty if it did not."""
@@ -179,17 +180,17 @@ class RunningPolicy:
         return self._twins[neighbour]
 
     def read(self, report: DeviceReport, at_s: float) -> None:
-        """Check a report for drift.
+        """Check a report for drift, and find out which decisions the network need not repeat.
 
         The policy gets new speeds now, so that the next request need not wait for them.
         """
         old_speeds = self.fallback.speeds
         self.fallback.read(report, at_s)
-        if self.fallback.speeds == old_speeds:
-            return
 
         try:
-            if self._named_policy is None:
+            if self.fallback.speeds == old_speeds:
+                self._network.test_boxes()
+            elif self._named_policy is None:
                 self._refit_network()
             else:
                 self._named_policy.follow(self.fallback.speeds)
@@ -203,30 +204,35 @@ class RunningPolicy:
             for twin in self._twins.values():
                 twin.observe(request_id, outcome)
 
-    @np.errstate(all="ignore")  # policies check their results
     def _choose(self, observation: Observation) -> tuple[Decision, Reason]:
         """The decision for a request, and who has made it. Raises whatever the policy raises."""
         watch = self.fallback
         if self._named_policy is not None:
-            decision = self._named_policy.decide(observation, watch.speeds)
-            error = self._degraded.get(decision.to_candidate())
-            if error is not None and error > self._find_max_error(observation):
-                raise InvalidDecision(
-                    f"{decision.label()} degrades this request further than graceful degradation"
-                    " allows"
-                )
-            return decision, "policy"
+            return self._ask_named(self._named_policy, observation), "policy"
 
         # `beyond` has the tiers, links and other parts whose drift is beyond the limit. The
         # fallback cannot choose a training job's tau, so the network decides whenever one is due.
         is_tau_due = observation.job is not None and observation.job.tau_due
         if watch.beyond and not is_tau_due:
-            return watch(observation), "drift"
+            with np.errstate(all="ignore"):
+                return watch(observation), "drift"
 
         # The fallback has a new cost model after a change of speeds, rates or allowed decisions.
-        if self._network.bundle.manifest.cost_model is not watch.cost_model:
+        if self._network.cost_model is not watch.cost_model:
             self._refit_network()
         return self._network.decide(observation), "policy"
+
+    @np.errstate(all="ignore")  # policies check their results
+    def _ask_named(
+        self, policy: NamedPolicy | NamedPolicyProcess, observation: Observation
+    ) -> Decision:
+        decision = policy.decide(observation, self.fallback.speeds)
+        error = self._degraded.get(decision.to_candidate())
+        if error is not None and error > self._find_max_error(observation):
+            raise InvalidDecision(
+                f"{decision.label()} degrades this request further than graceful degradation allows"
+            )
+        return decision
 
     def _find_max_error(self, observation: Observation) -> float:
         """The largest error of a degraded decision in the action mask; negative if it has none."""
@@ -239,11 +245,12 @@ class RunningPolicy:
         """Give the network the fallback's cost model. A recent network that has it is reused."""
         cost_model = self.fallback.cost_model
         for network in self._recent_networks:
-            if network.bundle.manifest.cost_model is cost_model:
+            if network.cost_model is cost_model:
                 self._network = network
                 return
 
-        self._network = BundlePolicy(self._network.bundle.replace_cost_model(cost_model))
+        bundle = self._network.network.bundle.replace_cost_model(cost_model)
+        self._network = StableDecisions(BundlePolicy(bundle), self._network)
         self._recent_networks.append(self._network)
 
     def _count_error(self, error: Exception) -> Reason:
