@@ -71,6 +71,7 @@ ONLY_STARTED = (
     "peers",
     "real_models",
     "releases",
+    "request_cost",
     "round_overhead",
     "shops",
     "site_changes",
@@ -198,6 +199,10 @@ def test_compression(run: Run) -> None:
 
 def test_daemon(run: Run) -> None:
     assert "class, in its own process" in run("daemon", ROUNDS=2, REPEATS=2)
+
+
+def test_decision_reuse(run: Run) -> None:
+    assert "| a quarter |" in run("decision_reuse --count 1", LOAD_SHARES={"a quarter": 0.25})
 
 
 def test_exits(run: Run) -> None:

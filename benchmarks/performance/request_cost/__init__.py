@@ -1,0 +1,1 @@
+"""The CPU time of a request, beside an earlier version, HAProxy and KServe."""
