@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import hashlib
 import math
+import os
 from collections.abc import Iterable, Sequence
 from pathlib import Path
 from typing import Annotated, Any, NamedTuple, TypeVar
@@ -26,6 +27,7 @@ from drlctl.runtime.config.parsing import (
     DerivedNames,
     FilePath,
     decode_config,
+    list_named_files,
     load_toml,
     locate_files,
     parse_setting,
@@ -37,7 +39,7 @@ from drlctl.runtime.host.passwords import redact_url
 from drlctl.runtime.messages import TIERS, FitJob
 from drlctl.runtime.messages.common import AtLeastOne, Count, Fraction, NotNegative
 from drlctl.runtime.messages.goals import NO_GOALS, DeviceGoals, Goals
-from drlctl.runtime.training.access import check_files, list_allowed_names
+from drlctl.runtime.training.access import check_file, check_files, list_allowed_names
 from drlctl.runtime.transport.codecs import find_codec, is_for_images, is_for_video
 from drlctl.runtime.transport.codecs.compact import COMPACT
 from drlctl.runtime.transport.codecs.video import CAMERA
@@ -519,7 +521,8 @@ def load_scenario(
     """Load a built-in scenario by name, or a TOML file by path.
 
     Paths in a file are relative to its folder. With `extends = "congested"`, a file needs only the
-    keys that differ from this built-in scenario.
+    keys that differ from this built-in scenario. `extends = "base.toml"` does the same with another
+    file.
 
     A file may come from somebody else. So it can use only files in its own folder, and those that
     `allow` or the environment variable DRLCTL_ALLOW names.
@@ -555,13 +558,48 @@ def load_scenario(
             " of a .toml file"
         )
 
-    allowed = list_allowed_names([*allow, str(SCENARIO_DIR)])
+    allowed = list_allowed_names([*allow, str(SCENARIO_DIR), str(path.parent)])
+    return override_settings(_load_file(path, allowed, ()), settings)
+
+
+def _load_file(path: Path, allowed: Sequence[str], extending: Sequence[Path]) -> Scenario:
+    """Load a user's file. `extending` are the files that have led to it, in their order."""
+    origin = str(path)
     own_tables = translate_renamed_keys(load_toml(path))
-    scenario = locate_files(
-        decode_scenario(extend_tables(own_tables, str(path)), str(path)), path.parent
-    )
+    name = own_tables.get("extends")
+    if isinstance(name, str) and name.endswith(".toml"):
+        base = _load_base(name, path, allowed, extending)
+        del own_tables["extends"]
+        scenario = _apply_changes(base, [own_tables], origin)
+        allowed = [*allowed, *list_named_files(base)]  # they have been checked
+    else:
+        tables = extend_tables(own_tables, origin, "; or give the path of a .toml file")
+        scenario = _fix_keys(decode_scenario(tables, origin), own_tables)
+
+    scenario = locate_files(scenario, path.parent)
     check_files(scenario, allowed, path)
-    return override_settings(_fix_keys(scenario, own_tables), settings)
+    return scenario
+
+
+def _load_base(
+    name: str, path: Path, allowed: Sequence[str], extending: Sequence[Path]
+) -> Scenario:
+    """Load the file `name`, which the file `path` extends."""
+    base = path.parent / name
+    if not os.path.isfile(base):
+        raise InvalidConfig(
+            f"{path}: extends: there is no file {str(base)!r}; give its path relative to the folder"
+            f" of {path.name}"
+        )
+    check_file(str(base.absolute()), allowed, path)
+
+    chain = [*extending, path]
+    if any(base.samefile(each) for each in chain):
+        raise InvalidConfig(
+            f"{path}: extends: these files extend each other in a cycle:"
+            f" {' -> '.join(map(str, [*chain, base]))}; remove one `extends`"
+        )
+    return _load_file(base, allowed, chain)
 
 
 def override_settings(scenario: Scenario, settings: Sequence[str] | None) -> Scenario:
@@ -574,17 +612,22 @@ def override_settings(scenario: Scenario, settings: Sequence[str] | None) -> Sce
     """
     if not settings:
         return scenario
+    changes = [parse_setting(setting) for setting in settings]
+    changed = _apply_changes(scenario, changes, f"scenario {scenario.name} with the given options")
+    return locate_files(changed, Path.cwd())
+
+
+def _apply_changes(scenario: Scenario, changes: Sequence[dict[str, Any]], origin: str) -> Scenario:
+    """Merge tables that the user has written into a scenario. Raises InvalidConfig."""
     tables = encode_scenario(scenario)
     for key in ("devices", "edges"):
         if tables["topology"][key]:  # their number follows from them
             del tables["topology"][f"num_{key}"]
 
-    changes = [parse_setting(setting) for setting in settings]
     for change in changes:
         tables = merge_tables(tables, change)
-    changed = decode_scenario(tables, f"scenario {scenario.name} with the given options")
-    changed = replace(changed, fixed_keys=scenario.fixed_keys)
-    return locate_files(_fix_keys(changed, *changes), Path.cwd())
+    changed = replace(decode_scenario(tables, origin), fixed_keys=scenario.fixed_keys)
+    return _fix_keys(changed, *changes)
 
 
 def _fix_keys(scenario: Scenario, *given: dict[str, Any]) -> Scenario:
@@ -648,10 +691,11 @@ def _load_shipped(name: str) -> dict[str, Any]:
     return tables
 
 
-def extend_tables(tables: dict[str, Any], origin: str) -> dict[str, Any]:
+def extend_tables(tables: dict[str, Any], origin: str, hint: str = "") -> dict[str, Any]:
     """Merge a scenario's tables into those of the built-in scenario that it `extends`, if any.
 
-    Raises InvalidConfig if there is no such scenario.
+    It opens no other file, because the tables of a site come from the network. Raises InvalidConfig
+    if there is no such scenario, with `hint` at the end of the message.
     """
     tables = dict(tables)
     base = tables.pop("extends", None)
@@ -660,7 +704,7 @@ def extend_tables(tables: dict[str, Any], origin: str) -> dict[str, Any]:
     if base not in list_shipped_scenarios():
         raise InvalidConfig(
             f"{origin}: extends:"
-            f" {describe_unknown_name('scenario', str(base), list_shipped_scenarios())}"
+            f" {describe_unknown_name('scenario', str(base), list_shipped_scenarios())}{hint}"
         )
     return merge_tables(_load_shipped(base), tables)
 

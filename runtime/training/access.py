@@ -190,16 +190,20 @@ def check_files(config: msgspec.Struct, allowed: Collection[str], origin: Path) 
     `origin` is the configuration's file.
     """
     for name in list_named_files(config):
-        path = Path(name)
-        located = (origin.parent / path).resolve()
-        if not any(
-            located.is_relative_to(Path(folder).resolve())
-            for folder in (str(origin.parent), *allowed)
-        ):
-            raise NotAllowed(
-                f"{origin} uses {name!r}, which is outside its folder: if you trust it, repeat the"
-                f" command with --allow {quote(path)} directly after the word drlctl"
-            )
+        check_file(name, allowed, origin)
+
+
+def check_file(name: str, allowed: Collection[str], origin: Path) -> None:
+    """Raise NotAllowed if the file `origin` names one outside its folder that is not `allowed`."""
+    path = Path(name)
+    located = (origin.parent / path).resolve()
+    if not any(
+        located.is_relative_to(Path(folder).resolve()) for folder in (str(origin.parent), *allowed)
+    ):
+        raise NotAllowed(
+            f"{origin} uses {name!r}, which is outside its folder: if you trust it, repeat the"
+            f" command with --allow {quote(path)} directly after the word drlctl"
+        )
 
 
 def make_access(jobs: Iterable[FitJob], state_dir: str | Path = "") -> TrainingAccess:

@@ -246,6 +246,61 @@ def test_a_file_can_change_a_shipped_scenario(tmp_path: Path) -> None:
         load_scenario(path)
 
 
+@pytest.mark.parametrize(
+    ("first", "second"),
+    [
+        ("workload.rate_per_s = 7", "workload.deadline_s = 0.5"),
+        ("topology.devices.old.count = 2", "topology.devices.new.count = 3"),
+        ('topology.radio = "lte"', "objective.miss = 9"),
+        ("objective.miss = 9", 'topology.radio = "lte"'),
+    ],
+)
+def test_a_file_that_extends_another_equals_one_file_with_both(
+    tmp_path: Path, first: str, second: str
+) -> None:
+    (tmp_path / "base.toml").write_text(f'extends = "congested"\n{first}')
+    (tmp_path / "child.toml").write_text(f'extends = "base.toml"\n{second}')
+    (tmp_path / "both.toml").write_text(f'extends = "congested"\n{first}\n{second}')
+    assert load_scenario(tmp_path / "child.toml") == load_scenario(tmp_path / "both.toml")
+
+
+def test_each_extended_file_has_its_own_folder_and_must_be_allowed(tmp_path: Path) -> None:
+    for name in ("common", "paper"):
+        (tmp_path / name).mkdir()
+        (tmp_path / name / "link.csv").write_text("t,mbps\n0,5\n9,5\n")
+    trace = '{ kind = "trace", path = "link.csv" }'
+    base, child = tmp_path / "common/base.toml", tmp_path / "paper/child.toml"
+    base.write_text(f'extends = "calm"\ntopology.uplink.rate = {trace}')
+    child.write_text(f'extends = "../common/base.toml"\ntopology.wan.rate = {trace}')
+    with pytest.raises(NotAllowed, match=r"base\.toml', which is outside its folder"):
+        load_scenario(child)
+
+    topology = load_scenario(child, [str(base)]).topology
+    for link, folder in ((topology.uplink, "common"), (topology.wan, "paper")):
+        assert isinstance(link.rate, TraceRate)
+        assert Path(link.rate.path).resolve() == tmp_path / folder / "link.csv"
+
+    child.write_text('extends = "../common/base.toml"\nprofile = "../common/secret.json"')
+    with pytest.raises(NotAllowed, match=r"secret\.json"):
+        load_scenario(child, [str(base)])
+
+
+@pytest.mark.parametrize(
+    ("base", "reason"),
+    [
+        ('extends = "./child.toml"', r"cycle: \S+child.toml -> \S+base.toml -> \S+child.toml;"),
+        ('extends = "base.toml"', r"cycle: .*base.toml -> \S+base.toml;"),
+        ('extends = "absent.toml"', r"base.toml: extends: there is no file '\S+absent.toml'"),
+        ('extends = "calm"\nworkload.rate = 1', r"base.toml: .*rate"),
+    ],
+)
+def test_an_error_names_the_extended_file(tmp_path: Path, base: str, reason: str) -> None:
+    (tmp_path / "base.toml").write_text(base)
+    (tmp_path / "child.toml").write_text('extends = "base.toml"')
+    with pytest.raises(InvalidConfig, match=reason):
+        load_scenario(tmp_path / "child.toml")
+
+
 @pytest.mark.slow
 @pytest.mark.parametrize("name", list_shipped_scenarios())
 def test_a_setting_changes_only_its_key(name: str) -> None:
