@@ -20,11 +20,13 @@ from drlctl.client.client import Client
 from drlctl.envs.cost.model import build_cost_model
 from drlctl.envs.cost.owner_rules import build_owner_rules
 from drlctl.envs.make import AnyProfile, AnyScenario, resolve
+from drlctl.envs.objective import OwnPrice
 from drlctl.envs.scenario import Scenario, load_scenario
 from drlctl.envs.simulation.event_driven.system import EventSystem
 from drlctl.experiments.results.records import Record
 from drlctl.experiments.results.runs import open_run
 from drlctl.experiments.running.make_records import Annotator, RecordSources
+from drlctl.experiments.running.own_price import CheckedPrice
 from drlctl.experiments.running.rollout import run_episode
 from drlctl.experiments.studies.fit.run import FitRun
 from drlctl.experiments.studies.policies.comparison import summarise_run
@@ -206,6 +208,7 @@ def evaluate(
     own: Mapping[str, OwnPolicy | Sequence[OwnPolicy]] | None = None,
     bundle: str | Path | Sequence[str | Path] | None = None,
     reference: str | None = None,
+    own_price: OwnPrice | None = None,
     episodes: int = 200,
     profile: AnyProfile = None,
     out: str | Path = "runs",
@@ -223,6 +226,8 @@ def evaluate(
             folders. Policies that differ only in their seed share one row.
         reference: The policy with which the others are compared. The default is the tuned queue
             price, else greedy, else the first.
+        own_price: A function from the quantities of a request to the terms of its cost, as the
+            environments take it. It replaces the scenario's objective in all results.
         episodes: The number of episodes for each policy.
         profile: The model's profile, as for `train`.
         out: The folder in which the run gets its own folder. That has episodes.csv, and
@@ -232,7 +237,8 @@ def evaluate(
         The summary. Its `policies` maps each name to a `PolicySummary`.
 
     Raises:
-        InvalidInput: A name is unknown, or the seeds of a policy have different settings.
+        InvalidInput: A name is unknown, the seeds of a policy have different settings, or
+            `own_price` fails.
         InvalidBundle: A bundle is damaged, or does not fit the scenario.
         InvalidConfig: The scenario is invalid.
         InvalidProfile: The profile does not fit the scenario.
@@ -249,6 +255,7 @@ def evaluate(
         own=_list_trainings(own),
         bundles=list(map(Path, _as_list(bundle))),
         reference=reference,
+        own_price=None if own_price is None else CheckedPrice(own_price),
         num_episodes=episodes,
         root=Path(out),
         progress=ignore_progress,
@@ -266,6 +273,7 @@ def sweep(
     own: Mapping[str, OwnPolicy | Sequence[OwnPolicy]] | None = None,
     bundle: str | Path | Sequence[str | Path] | None = None,
     reference: str | None = None,
+    own_price: OwnPrice | None = None,
     episodes: int = 200,
     profile: AnyProfile = None,
     out: str | Path = "runs",
@@ -281,6 +289,7 @@ def sweep(
         own: Custom policies by name, as for `evaluate`.
         bundle: Trained policies, as for `evaluate`.
         reference: The policy with which the others are compared, as for `evaluate`.
+        own_price: Your own cost of a request, as for `evaluate`.
         episodes: The number of episodes for each policy and value.
         profile: The model's profile, as for `train`.
         out: The folder in which the run gets its own folder. That has the table, and with the
@@ -308,6 +317,7 @@ def sweep(
         own=_list_trainings(own),
         bundles=list(map(Path, _as_list(bundle))),
         reference=reference,
+        own_price=None if own_price is None else CheckedPrice(own_price),
         num_episodes=episodes,
         root=Path(out),
         progress=ignore_progress,

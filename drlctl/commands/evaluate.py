@@ -42,6 +42,7 @@ from drlctl.console.output import ProgressLine, note, show
 if TYPE_CHECKING:
     from drlctl.envs.scenario import Scenario
     from drlctl.experiments.results.runs import RunFolder
+    from drlctl.experiments.running.own_price import CheckedPrice
     from drlctl.experiments.studies.policies.summary import Summary
     from drlctl.workflows.comparison.on_site import SiteComparison
 
@@ -72,6 +73,7 @@ class _Options(NamedTuple):
     own: dict[str, list[str]]
     """The training seeds of each policy that is given as NAME=A,B,C."""
     reference: str | None
+    own_price: CheckedPrice | None
     sweep: str
     seeds: str
     requests: int | None
@@ -170,6 +172,17 @@ def command(
             autocompletion=complete_policy,
         ),
     ] = None,
+    price: Annotated[
+        str,
+        typer.Option(
+            metavar="FILE.py:NAME",
+            help=(
+                "Score all policies by your own cost, such as minus a paper's reward: a function"
+                " from the quantities of a request to a dictionary of terms [default: the"
+                " scenario's objective]."
+            ),
+        ),
+    ] = "",
     sweep: Annotated[
         str,
         typer.Option(
@@ -239,6 +252,7 @@ def command(
         policies=names,
         own=own,
         reference=reference,
+        own_price=_load_price(price, site=site),
         sweep=sweep,
         seeds=seeds,
         requests=requests,
@@ -280,6 +294,19 @@ def _show_again(run: Path, given: set[str], *, wide: bool, as_json: bool) -> Non
     if given - {"report", "wide", "as_json"}:
         raise typer.BadParameter("it takes only --wide and --json", param_hint="--report")
     show_run(open_run(run), wide=wide, as_json=as_json)
+
+
+def _load_price(target: str, *, site: bool) -> CheckedPrice | None:
+    """The function that --price names, if any."""
+    if not target:
+        return None
+    if site:
+        raise typer.BadParameter(
+            "a site is judged by its own objective; leave out --site", param_hint="--price"
+        )
+    from drlctl.experiments.running.own_price import CheckedPrice
+
+    return CheckedPrice(target)
 
 
 def _check_options(options: _Options, num_scenarios: int, *, site: bool) -> None:
@@ -392,6 +419,7 @@ def _compare_live(scenario: Scenario, options: _Options) -> NoReturn:
             bundle=options.first_bundle,
             names=options.policies,
             reference=options.reference,
+            own_price=options.own_price,
             root=options.out,
             name=options.name,
             progress=progress,
@@ -461,6 +489,7 @@ def _get_simulation_arguments(options: _Options) -> dict[str, Any]:
         "names": options.policies,
         "own": options.own,
         "reference": options.reference,
+        "own_price": options.own_price,
         "ray": options.ray,
     }
 

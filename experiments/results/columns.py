@@ -14,10 +14,12 @@ import msgspec
 import numpy as np
 from msgspec.structs import replace
 
-from drlctl.envs.objective import TERMS, TRAINING_TERM, sum_used_memory_bytes
+from drlctl.envs.objective import sum_used_memory_bytes
 from drlctl.envs.observation_batch import FloatArray
 from drlctl.experiments.results.records import Record, group_by_policy
 from drlctl.runtime.messages import Decision
+
+_TERM_PREFIX = "cost."
 
 
 def _compute_sim_error_percent(record: Record) -> float | None:
@@ -32,7 +34,7 @@ def _compute_sim_error_percent(record: Record) -> float | None:
 
 def name_term_column(term: str) -> str:
     """The name of the column with one term of the cost."""
-    return f"cost.{term}"
+    return _TERM_PREFIX + term
 
 
 def _make_term_getter(term: str) -> Callable[[Record], float | None]:
@@ -61,7 +63,6 @@ COLUMNS: dict[str, Callable[[Record], float | None]] = {
     "decision_s": lambda record: record.decision_s,
     "thinking_s": lambda record: record.thinking_s,
     "simulator_error_percent": _compute_sim_error_percent,
-    **{name_term_column(term): _make_term_getter(term) for term in (*TERMS, TRAINING_TERM)},
 }
 """Column -> its value for a record; None if that is not known.
 
@@ -89,7 +90,7 @@ class Results(msgspec.Struct, frozen=True, kw_only=True):
     """Name -> float64 [training seeds, episodes, requests]; NaN where a value is not known.
 
     `cost` is known for every request that took part. The other names of `COLUMNS` may be missing,
-    and a study may add its own.
+    and a study may add its own. Each term of the cost has a column too (`name_term_column`).
     """
     first_actions: dict[int, ChosenAction] = {}
     """Request id -> its action, in the first episode of the first training seed."""
@@ -99,12 +100,18 @@ class Results(msgspec.Struct, frozen=True, kw_only=True):
         """The number of training seeds; 1 unless the arm is a policy trained several times."""
         return len(self.columns["cost"])
 
+    @property
+    def terms(self) -> list[str]:
+        """The terms of the cost that have a column."""
+        names = (name for name in self.columns if name.startswith(_TERM_PREFIX))
+        return [name.removeprefix(_TERM_PREFIX) for name in names]
+
     def get_known(self, name: str) -> FloatArray:
         """The known values of a column, [N].
 
-        Raises KeyError for a name that is neither here nor in `COLUMNS`.
+        Raises KeyError for a name that is neither here, nor in `COLUMNS`, nor of a term.
         """
-        if name not in self.columns and name in COLUMNS:
+        if name not in self.columns and (name in COLUMNS or name.startswith(_TERM_PREFIX)):
             return np.empty(0)
         return _drop_unknown(self.columns[name])
 
@@ -132,7 +139,7 @@ class Results(msgspec.Struct, frozen=True, kw_only=True):
 
 
 def tabulate_records(records: Sequence[Record]) -> Results:
-    """All `COLUMNS` of the records of one arm, at least one.
+    """All `COLUMNS` and terms of the records of one arm, at least one.
 
     The episodes are in the order of their seeds.
     """
@@ -140,7 +147,9 @@ def tabulate_records(records: Sequence[Record]) -> Results:
     episodes = np.searchsorted(seeds, [record.seed for record in records])
     requests = np.array([record.request_id for record in records])
     columns: dict[str, FloatArray] = {}
-    for name, value in COLUMNS.items():
+    terms = dict.fromkeys(term for record in records for term in record.cost_terms)
+    of_terms = {name_term_column(term): _make_term_getter(term) for term in terms}
+    for name, value in (COLUMNS | of_terms).items():
         columns[name] = np.full((1, len(seeds), requests.max() + 1), np.nan)
         columns[name][0, episodes, requests] = np.array(
             [value(record) for record in records], dtype=np.float64

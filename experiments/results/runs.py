@@ -89,6 +89,8 @@ class RunInfo(msgspec.Struct, frozen=True, kw_only=True):
     """Whether the full model's predictions stand in for labels."""
     reproduction: Reproduction | None = None
     """For a site, its simulation against its recording."""
+    own_price: str = ""
+    """The name of the user's function that prices requests; empty for the scenario's objective."""
 
 
 class RunFolder:
@@ -144,6 +146,7 @@ def create_run(
     now: datetime | None = None,
     nodes: Sequence[str] = (),
     reproduction: Reproduction | None = None,
+    own_price: str = "",
 ) -> RunFolder:
     """Create a run folder below `root` with run.json and scenario.toml.
 
@@ -170,6 +173,7 @@ def create_run(
         reference=reference,
         nodes=tuple(nodes),
         reproduction=reproduction,
+        own_price=own_price,
         is_unlabelled=isinstance(scenario, Scenario) and is_unlabelled(scenario.model),
     )
     write_json(folder.info, info)

@@ -14,7 +14,14 @@ import msgspec
 
 from drlctl.envs.cost.model import CostModel
 from drlctl.envs.cost.predictor import Predictor
-from drlctl.envs.objective import TRAINING_TERM, JobProgress, compute_cost_terms, price_job
+from drlctl.envs.objective import (
+    TRAINING_TERM,
+    JobProgress,
+    OutcomeQuantities,
+    OwnPrice,
+    compute_cost_terms,
+    price_job,
+)
 from drlctl.envs.scenario import Scenario
 from drlctl.envs.workload import SampledRequests, draw_all_requests
 from drlctl.experiments.results.records import Record, SystemKind
@@ -38,6 +45,8 @@ class RecordSources(msgspec.Struct, frozen=True, kw_only=True):
     forecast: Forecast | None = None
     replayer: Replayer | None = None
     """A simulator of the same scenario that replays live decisions."""
+    own_price: OwnPrice | None = None
+    """The price of a request in place of the scenario's objective."""
 
 
 _OF_OUTCOME = tuple(name for name in Outcome.__struct_fields__ if name in Record.__struct_fields__)
@@ -140,7 +149,10 @@ class Annotator:
         That is spread over the requests, so that their costs sum to minus the episode's rewards.
         """
         objective = self._scenario.objective
-        terms = compute_cost_terms(objective, outcome)
+        if (own_price := self._sources.own_price) is not None:
+            terms = dict(own_price(OutcomeQuantities(outcome)))
+        else:
+            terms = compute_cost_terms(objective, outcome)
         if episode.job is not None:
             job_cost = price_job(objective, JobProgress(episode.job.loss_drop))
             terms[TRAINING_TERM] = job_cost / num_requests

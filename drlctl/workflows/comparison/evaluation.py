@@ -15,6 +15,7 @@ from drlctl.envs.simulation.supported import describe_unmodelled, list_unmodelle
 from drlctl.envs.workload import compute_mean_rate_per_s
 from drlctl.experiments.results.runs import RunFolder, create_run
 from drlctl.experiments.running.evaluate import adapt_for_evaluation
+from drlctl.experiments.running.own_price import CheckedPrice
 from drlctl.experiments.studies.policies.comparison import compare
 from drlctl.experiments.studies.policies.gains import PRETRAINED
 from drlctl.experiments.studies.policies.summary import Summary
@@ -74,6 +75,7 @@ def evaluate_live(
     bundle: Path | None,
     names: Sequence[str] = (),
     reference: str | None = None,
+    own_price: CheckedPrice | None = None,
     root: Path,
     name: str | None = None,
     progress: Progress,
@@ -84,7 +86,7 @@ def evaluate_live(
     a training job they are BESIDE_A_JOB.
 
     `reference`: the policy with which the others are compared; by default the bundle's, else the
-    first of `names`.
+    first of `names`. `own_price`: the cost of a request, in place of the scenario's objective.
     Raises what `open_live_matchup`, `create_run` and `compare` raise.
     """
     if profile.of_running_nodes:
@@ -101,7 +103,9 @@ def evaluate_live(
         names = [learned or PRETRAINED, *list_rivals(evaluated, profile, progress), *BY_DEFAULT]
     against = choose_reference([*names, learned] if learned else names, reference, [LEARNED])
     preparing = scale_progress(progress, 0.0, 0.1)
-    with open_live_matchup(evaluated, profile, names, bundle, preparing) as matchup:
+    with open_live_matchup(
+        evaluated, profile, names, bundle, preparing, own_price=own_price
+    ) as matchup:
         folder = create_run(
             root,
             evaluated,
@@ -109,6 +113,7 @@ def evaluate_live(
             learned=learned,
             reference=against,
             name=name,
+            own_price=own_price.name if own_price else "",
         )
         save_profile(profile, folder.profile)
         if bundle is not None:

@@ -15,6 +15,8 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
+from msgspec.structs import replace
+
 from drlctl.agents.heuristics import HEURISTICS, ONE_SERVER
 from drlctl.agents.heuristics.queue_price import QueuePrice
 from drlctl.agents.heuristics.selection import is_plain
@@ -29,6 +31,7 @@ from drlctl.envs.cost.action_set import build_action_set
 from drlctl.envs.cost.model import CostModel, build_cost_model
 from drlctl.envs.cost.owner_rules import build_owner_rules
 from drlctl.envs.live.system import launch_live
+from drlctl.envs.objective import OwnPrice
 from drlctl.envs.scenario import Scenario
 from drlctl.envs.simulation.event_driven.system import EventSystem
 from drlctl.experiments.running.make_records import RecordSources, make_latency_forecast
@@ -66,6 +69,8 @@ def open_live_matchup(
     names: Sequence[str],
     bundle_path: Path | None,
     progress: Progress = ignore_progress,
+    *,
+    own_price: OwnPrice | None = None,
 ) -> Iterator[Matchup]:
     """Make the `Matchup` of these policies, which is valid inside the `with` block.
 
@@ -101,7 +106,7 @@ def open_live_matchup(
     fallback = QueuePrice(action_set)
     if bundle is not None and scenario.job is None:
         progress("finding the best baseline in the simulator", 1.0)
-        best = _find_best_heuristic(scenario, profile, simulated, fallback)
+        best = _find_best_heuristic(scenario, profile, simulated, fallback, own_price)
     else:
         best = None
 
@@ -144,12 +149,18 @@ def open_live_matchup(
             make_simulator=lambda: EventSystem(scenario, profile, split=SPLIT),
             fallback=fallback,
             best_heuristic=best,
-            sources=make_record_sources(scenario, profile, all_decisions),
+            sources=replace(
+                make_record_sources(scenario, profile, all_decisions), own_price=own_price
+            ),
         )
 
 
 def _find_best_heuristic(
-    scenario: Scenario, profile: Profile, heuristics: Mapping[str, Policy], fallback: Policy
+    scenario: Scenario,
+    profile: Profile,
+    heuristics: Mapping[str, Policy],
+    fallback: Policy,
+    own_price: OwnPrice | None,
 ) -> str | None:
     """The heuristic that costs least in simulated episodes.
 
@@ -160,7 +171,9 @@ def _find_best_heuristic(
     if choose_simulator(scenario, heuristics.values()) != "compiled":
         return None
     policies = {name: [policy] for name, policy in heuristics.items()}
-    results = simulate(scenario, profile, policies, CHOICE_SEEDS, fallback).results
+    results = simulate(
+        scenario, profile, policies, CHOICE_SEEDS, fallback, own_price=own_price
+    ).results
     return min(results, key=lambda name: results[name].get_known("cost").mean(), default=None)
 
 

@@ -33,6 +33,7 @@ from drlctl.envs.scenario import Scenario
 from drlctl.experiments.results.columns import join_episodes
 from drlctl.experiments.results.runs import RunFolder, create_run
 from drlctl.experiments.running.evaluate import adapt_for_evaluation
+from drlctl.experiments.running.own_price import CheckedPrice
 from drlctl.experiments.running.rollout import EvaluatedPolicy
 from drlctl.experiments.studies.policies.episodes import write_episodes
 from drlctl.experiments.studies.policies.goals import check_goals
@@ -84,6 +85,7 @@ class SimulatedPart(msgspec.Struct, frozen=True, kw_only=True):
     seeds: range
     event_driven: bool = False
     """Whether to use the event-driven simulator even if the compiled one could run the episodes."""
+    own_price: CheckedPrice | None = None
 
 
 def evaluate_simulated(
@@ -95,6 +97,7 @@ def evaluate_simulated(
     own: Mapping[str, Sequence[OwnPolicy]] = MappingProxyType({}),
     reference: str | None = None,
     subject: str = LEARNED,
+    own_price: CheckedPrice | None = None,
     num_episodes: int,
     root: Path,
     name: str | None = None,
@@ -110,7 +113,8 @@ def evaluate_simulated(
     Bundles that differ only in their training seed are one policy. `reference`: the policy with
     which the others are compared; by default the first of REFERENCES that takes part. `subject`:
     in a run with bundles, the policy that stands for drlctl. `ray`: address of a cluster that
-    simulates, as for `spread`. `nodes`: as in RunInfo.
+    simulates, as for `spread`. `nodes`: as in RunInfo. `own_price`: the cost of a request in the
+    results, in place of the scenario's objective.
     Raises InvalidInput for an unknown name, InvalidBundle for a bundle that cannot decide here,
     InvalidConfig for CLAIRVOYANT in a scenario that has no bound, and what `create_run` raises.
     """
@@ -131,7 +135,13 @@ def evaluate_simulated(
         names=(*names, CLAIRVOYANT) if reference == CLAIRVOYANT else names,
         own=dict(own),
         seeds=range(FIRST_SEED, FIRST_SEED + num_episodes),
+        own_price=own_price,
     )
+    if own_price is not None and CLAIRVOYANT in whole.names:
+        raise InvalidInput(
+            f"{CLAIRVOYANT} plans for the scenario's objective, so it is no bound on the price"
+            f" {own_price.name}; leave out one of the two"
+        )
     check_bundles(whole)
     _find_heuristics(whole)  # refuses unknown names before there is a folder
     against = choose_reference(
@@ -152,6 +162,7 @@ def evaluate_simulated(
         name=name,
         nodes=nodes,
         reproduction=profile.reproduction,
+        own_price=own_price.name if own_price else "",
     )
     save_profile(profile, folder.profile)
     if len(bundles) == 1:
@@ -250,6 +261,7 @@ def simulate_part(part: SimulatedPart, progress: Progress = ignore_progress) -> 
         part.seeds,
         fallback,
         event_driven=part.event_driven,
+        own_price=part.own_price,
         progress=scale_progress(progress, 0.3, 1.0),
     )
 

@@ -35,3 +35,12 @@ def format_cost_definition(objective: Objective) -> str:
         if (weight := getattr(objective, term.weight))
     ]
     return (" + ".join(terms) or "0") + "".join(gains)
+
+
+def describe_own_price(name: str) -> list[str]:
+    """A line for a run whose costs come from the user's function `name`; none if that is empty."""
+    line = (
+        f"Costs are those of your price {name}. Built-in policies still minimise the scenario's"
+        " [objective], and are tuned for it."
+    )
+    return [line] if name else []

@@ -25,7 +25,10 @@ from drlctl.experiments.studies.policies.conclusions import (
     list_caveats,
     write_headline,
 )
-from drlctl.experiments.studies.policies.cost_terms import format_cost_definition
+from drlctl.experiments.studies.policies.cost_terms import (
+    describe_own_price,
+    format_cost_definition,
+)
 from drlctl.experiments.studies.policies.episodes import make_row
 from drlctl.experiments.studies.policies.gains import report_gains
 from drlctl.experiments.studies.policies.goals import report_goals
@@ -153,6 +156,7 @@ def _list_conditions(summary: Summary) -> list[str]:
     emulation = summary.emulation if summary.system == "live" else ()
     return [
         _describe_episodes(summary),
+        *describe_own_price(summary.own_price),
         *summary.nodes,
         *emulation,
         *describe_unmodelled(summary.not_modelled),
@@ -174,11 +178,10 @@ def _list_findings(summary: Summary) -> list[str]:
 
 def _make_overview(summary: Summary, scenario: Scenario, live: Summary | None) -> list[Block]:
     caveats = list_caveats(summary)
-    blocks: list[Block] = [
-        Text(
-            [f"Cost of a request = {format_cost_definition(scenario.objective)}. Lower is better."]
-        )
-    ]
+    definition = (
+        f"Cost of a request = {format_cost_definition(scenario.objective)}. Lower is better."
+    )
+    blocks: list[Block] = [Text(describe_own_price(summary.own_price) or [definition])]
     if live is not None:
         blocks += make_verdict_blocks(summary, live)
         caveats += [

@@ -25,7 +25,7 @@ from drlctl.agents.policy import Agent, BatchPolicy, NoDecision, Policy, TauRule
 from drlctl.agents.tuning.clairvoyant import find_clairvoyant_actions
 from drlctl.agents.tuning.queue_factors import add_queue_factors
 from drlctl.envs.cost.owner_rules import build_owner_rules
-from drlctl.envs.objective import TRAINING_TERM
+from drlctl.envs.objective import TRAINING_TERM, OwnPrice
 from drlctl.envs.observation_batch import JOB_ROW, FloatArray, RawState
 from drlctl.envs.scenario import Scenario
 from drlctl.envs.simulation.compiled.quantities import EndedBatch
@@ -143,6 +143,7 @@ def simulate(
     fallback: Policy,
     *,
     event_driven: bool = False,
+    own_price: OwnPrice | None = None,
     progress: Progress = ignore_progress,
 ) -> Simulated:
     """Run all policies in one simulator, on one episode per seed.
@@ -151,7 +152,8 @@ def simulate(
 
     `policies`: name -> the policy for each of its training seeds. `event_driven`: use that
     simulator in any case. `fallback` decides when a policy cannot. Only the event-driven simulator
-    supports that, so all policies are then rerun in it.
+    supports that, so all policies are then rerun in it. `own_price` replaces the scenario's
+    objective in the results.
     """
 
     def run_all(
@@ -169,7 +171,9 @@ def simulate(
     everyone = (policy for trainings in policies.values() for policy in trainings)
     if not event_driven and choose_simulator(scenario, everyone) == "compiled":
         try:
-            return run_all("compiled", partial(_run_compiled, scenario, profile, seeds))
+            return run_all(
+                "compiled", partial(_run_compiled, scenario, profile, seeds, own_price=own_price)
+            )
         except NoDecision as exc:
             logger.info(
                 "all policies run in the event-driven simulator, because one needs its fallback:"
@@ -177,7 +181,10 @@ def simulate(
                 exc,
             )
     return run_all(
-        "event-driven", partial(_run_event_driven, scenario, profile, seeds, fallback=fallback)
+        "event-driven",
+        partial(
+            _run_event_driven, scenario, profile, seeds, fallback=fallback, own_price=own_price
+        ),
     )
 
 
@@ -189,9 +196,11 @@ def _run_event_driven(
     progress: Progress,
     *,
     fallback: Policy,
+    own_price: OwnPrice | None,
 ) -> Results:
     system = EventSystem(scenario, profile, split=SPLIT)
-    annotator = Annotator("", scenario, "simulated", RecordSources(exit_ends=profile.exit_ends))
+    sources = RecordSources(exit_ends=profile.exit_ends, own_price=own_price)
+    annotator = Annotator("", scenario, "simulated", sources)
     rules = build_owner_rules(scenario, profile)
     results = []
     for seed, part in divide_progress(progress, seeds):
@@ -209,6 +218,8 @@ def _run_compiled(
     seeds: Sequence[int],
     policy: EvaluatedPolicy,
     progress: Progress,
+    *,
+    own_price: OwnPrice | None,
 ) -> Results:
     decider, *_ = unpack_policy(policy)
     agent = find_agent(decider)
@@ -223,6 +234,7 @@ def _run_compiled(
             split=SPLIT,
             decisions=choices.decisions,
             pool_size=num_episodes,
+            own_price=own_price,
             pin=choices.pin,
         )
 

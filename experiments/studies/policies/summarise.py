@@ -8,7 +8,7 @@ reference policy, and the learned policy with the best heuristic (`HeadToHead`).
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from statistics import fmean
 
 from msgspec.structs import replace
@@ -75,7 +75,9 @@ def summarise(
     groups = group_by_policy(records)
     policies = {
         name: _summarise_policy(
-            arm, results.get(reference) if reference and reference != name else None
+            arm,
+            results.get(reference) if reference and reference != name else None,
+            () if info.own_price else TERMS,
         )
         for name, arm in results.items()
     }
@@ -124,6 +126,7 @@ def summarise(
         sim_to_live=gap,
         failures=tuple(failures),
         reproduction=info.reproduction,
+        own_price=info.own_price,
     )
     return _withhold_verdict(summary) if forbids_verdict(info.reproduction) else summary
 
@@ -155,11 +158,14 @@ def split_latency(breakdown: Breakdown) -> dict[str, float]:
     return parts
 
 
-def _summarise_policy(arm: Results, reference: Results | None) -> PolicySummary:
+def _summarise_policy(
+    arm: Results, reference: Results | None, usual_terms: Iterable[str]
+) -> PolicySummary:
+    """`usual_terms` are listed even if the arm has no column for them."""
     cost = estimate_mean(
         arm.split_by_episode("cost"), [arm.average_by_training("cost")], is_cost=True
     )
-    terms = (*TERMS, TRAINING_TERM) if _has_job(arm) else TERMS
+    terms = (*usual_terms, *arm.terms)
     difference = None
     if reference is not None and _can_compare(arm, reference):
         difference = compute_difference(arm, reference)

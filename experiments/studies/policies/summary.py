@@ -178,6 +178,8 @@ class Summary(msgspec.Struct, frozen=True, kw_only=True):
     If that check has failed, there is no `comparison`. A simulated run then also has no
     `with_and_without`, `reference` or differences.
     """
+    own_price: str = ""
+    """The name of the user's function that prices requests; empty for the scenario's objective."""
 
     @property
     def is_refuted(self) -> bool:

@@ -12,6 +12,7 @@ from drlctl.experiments.output.report import Block, Cell, Grid, Plot, Report, Se
 from drlctl.experiments.results.metrics import COST
 from drlctl.experiments.results.runs import RunFolder
 from drlctl.experiments.studies.policies.conclusions import write_headline
+from drlctl.experiments.studies.policies.cost_terms import describe_own_price
 from drlctl.experiments.studies.policies.episodes import make_row
 from drlctl.experiments.studies.policies.summary import Summary, load_summary
 from drlctl.runtime.storage.files import read_json
@@ -21,8 +22,8 @@ if TYPE_CHECKING:
 
 SWEEP_NAME = "sweep.json"
 CAPTION = (
-    "Mean cost of a request, with 95 % intervals over episodes and training seeds. Of many"
-    " policies, only the cheapest are drawn."
+    "The cost has 95 % intervals over episodes and training seeds. The median latency has no value"
+    " where most requests miss their deadline. Of many policies, only the cheapest are drawn."
 )
 
 
@@ -44,7 +45,7 @@ def read_sweep(folder: RunFolder) -> tuple[str, dict[str, Summary]]:
 
 
 def make_sweep_report(key: str, summaries: Mapping[str, Summary]) -> Report:
-    """One table and one plot of the costs, and all metrics as sweep.csv."""
+    """A table of the costs, a plot of four metrics, and all metrics as sweep.csv."""
     first = next(iter(summaries.values()))
     simulators = " or ".join(sorted({str(summary.simulator) for summary in summaries.values()}))
     setting = (
@@ -72,13 +73,14 @@ def make_sweep_report(key: str, summaries: Mapping[str, Summary]) -> Report:
     )
     plot = Plot(
         name="sweep",
-        title=f"Cost by {key}",
+        title=f"Cost, misses, latency and energy by {key}",
         caption=CAPTION,
         draw=partial(_draw, key, summaries, names),
         source="simulated",
+        draw_narrow=partial(_draw, key, summaries, names, is_narrow=True),
     )
     blocks: list[Block] = [
-        Text([setting]),
+        Text([setting, *describe_own_price(first.own_price)]),
         Text([write_headline(first)] if first.is_refuted else [], "headline"),
         grid,
         Text([] if first.is_refuted else [legend], "soft"),
@@ -113,7 +115,10 @@ def _make_cell(summary: Summary, name: str) -> Cell:
     return Cell(text, best=is_cheapest and not summary.is_refuted)
 
 
-def _draw(key: str, summaries: Mapping[str, Summary], names: list[str]) -> Figure:
+def _draw(
+    key: str, summaries: Mapping[str, Summary], names: list[str], *, is_narrow: bool = False
+) -> Figure:
+    from drlctl.experiments.output.style import PAGE_INCHES, PHONE_INCHES
     from drlctl.experiments.studies.policies.figures.sweep import draw_sweep
 
-    return draw_sweep(key, summaries, names)
+    return draw_sweep(key, summaries, names, PHONE_INCHES if is_narrow else PAGE_INCHES)
