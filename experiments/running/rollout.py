@@ -158,8 +158,7 @@ def run_episode(
         if played is not None:
             return played
 
-    if isinstance(system, EventSystem) and system.scenario.topology.num_devices > 1:
-        policy = _copy_for_each_device(policy, system.scenario)
+    policy = _copy_for_each_device(policy, system)
     decider, tau, tau_rule = unpack_policy(policy)
     _reset_policies((decider, tau_rule, fallback), derive_device_seed(seed, device))
 
@@ -303,14 +302,16 @@ class _CopyForEachDevice:
             policy.observe(outcome)
 
 
-def _copy_for_each_device(policy: EvaluatedPolicy, scenario: Scenario) -> EvaluatedPolicy:
-    """Give each device its own copy of a stateful policy.
+def _copy_for_each_device(policy: EvaluatedPolicy, system: System) -> EvaluatedPolicy:
+    """Give each device of a simulated fleet its own copy of a stateful policy.
 
     Batched policies have no state, so all devices share them.
     """
+    if not isinstance(system, EventSystem) or system.scenario.topology.num_devices == 1:
+        return policy
     if isinstance(policy, OnDevice | WithTau) or is_batched(policy):
         return policy
-    return _CopyForEachDevice(policy, scenario)
+    return _CopyForEachDevice(policy, system.scenario)
 
 
 def is_batched(policy: Policy | OnDevice) -> bool:
