@@ -64,6 +64,7 @@ ONLY_STARTED = (
     "cascades",
     "exactness",
     "fit_speakers",
+    "forms",
     "joining",
     "libraries",
     "links",
