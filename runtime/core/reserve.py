@@ -8,6 +8,9 @@ A request is *insured* while the device keeps the time to give it the fastest ru
 gets its backup from an idle worker once its offload is at risk, and at the last moment in any case.
 An uninsured one gets a backup when its offload is at risk, if there is time left for one then.
 
+No time is kept for requests that have yet to come. If a burst overbooks the reserve, slower rungs
+are preempted. If that is not enough, the requests with the likeliest offloads give up their claims.
+
 These are pure functions, which the compiled simulator compiles too. device/safety_net.py collects
 their arguments. Claims are always in the order of their deadlines. The constants were chosen with
 `python -m benchmarks.serving.outages`, on other situations than those of the published results.
@@ -116,6 +119,8 @@ class Claim:
     agreement: float = 0.0
     """That of its offload's response."""
     overdue_at_s: float = 0.0
+    done_at_s: float = 0.0
+    """When its job on the device will end; 0 if it has had none."""
 
 
 @dataclass(slots=True)
@@ -153,7 +158,7 @@ def open_claim(claim: Claim, fastest_s: float, due_at_s: float, deadline_s: floa
     claim.deadline_s = deadline_s
     claim.finish_by_s = find_finish_by_s(due_at_s, deadline_s)
     claim.is_wanted = False
-    claim.chance = claim.agreement = claim.overdue_at_s = 0.0
+    claim.chance = claim.agreement = claim.overdue_at_s = claim.done_at_s = 0.0
 
 
 def admit_claim(
@@ -203,25 +208,55 @@ def find_last_start_s(claims: Sequence[Claim], without: int, num_workers: int) -
     return last_start_s
 
 
-def find_spare_s(
-    state: NetState, claims: Sequence[Claim], own: int, num_workers: int, wait_s: float, at_s: float
-) -> float:
+def find_spare_s(claims: Sequence[Claim], own: int, num_workers: int, at_s: float) -> float:
     """The time within which the device must have computed a request, to leave the reserve.
 
-    The request has the claim at `own` or NO_CLAIM, and would wait `wait_s` for a worker. An insured
-    one also leaves time for a burst like the recent ones, which may begin now.
+    The request has the claim at `own`, or NO_CLAIM.
     """
-    spare_s = find_last_start_s(claims, own, num_workers) - at_s
-    if own == NO_CLAIM:
-        return max(0.0, spare_s)
+    until_s = find_last_start_s(claims, own, num_workers)
+    if own != NO_CLAIM:
+        until_s = min(until_s, claims[own].finish_by_s)
+    return max(0.0, until_s - at_s)
 
-    claim = claims[own]
-    before_burst_s = claim.deadline_s - state.burst_s
+
+def should_preempt(
+    claims: Sequence[Claim], job: Claim, num_workers: int, wait_s: float, at_s: float
+) -> bool:
+    """Whether a job on the device gives way to a new request, which would wait `wait_s` for it.
+
+    It does if it would take the reserve, and its own fastest rung would end sooner.
+    """
+    if at_s + wait_s <= find_last_start_s(claims, NO_CLAIM, num_workers):
+        return False
+    return at_s + RUNG_FACTOR * job.reserve_s < job.done_at_s
+
+
+def estimate_chance(claim: Claim, at_s: float) -> float:
+    """The probability that a request's offload is on time, if it has no response by this time."""
+    return claim.chance if at_s < claim.overdue_at_s else min(claim.chance, OVERDUE_CHANCE)
+
+
+def find_overbooked(claims: Sequence[Claim], num_workers: int, free_at_s: float) -> int:
+    """The claim to give up, if a burst has brought more than the workers can serve; or NO_CLAIM.
+
+    Of the claims up to one that would be late, it is the one with the likeliest offload. The
+    workers are free from `free_at_s` on.
+    """
+    likeliest = NO_CLAIM
+    most_chance = 0.0
+    start_s = free_at_s
     for index in range(len(claims)):
-        if index != own and claims[index].is_wanted:
-            before_burst_s -= claims[index].reserve_s / num_workers
-    before_burst_s = max(before_burst_s, wait_s + claim.reserve_s)
-    return max(0.0, min(spare_s, before_burst_s, claim.finish_by_s - at_s))
+        claim = claims[index]
+        chance = estimate_chance(claim, free_at_s)
+        if chance > most_chance:
+            likeliest = index
+            most_chance = chance
+
+        work_s = claim.reserve_s / RUNG_FACTOR  # without margins, so that jitter drops no claim
+        if index and start_s + work_s > claim.finish_by_s + MIN_DELIVERY_S and most_chance:
+            return likeliest
+        start_s += work_s / num_workers
+    return NO_CLAIM
 
 
 def can_insure_stages(state: NetState, claim: Claim, done_at_s: float, at_s: float) -> bool:
@@ -337,7 +372,7 @@ def choose_insured_rung(
     scarcity = (rungs[best].time_s / state.gap_s - FREE_LOAD) / (1 - FREE_LOAD)
     price_per_s = PRICE_SHARE * gain_per_s * min(max(0.0, scarcity), 1.0)
     free_s = max(0.0, state.arrived_at_s + state.gap_s - start_s)
-    chance = claim.chance if start_s < claim.overdue_at_s else min(claim.chance, OVERDUE_CHANCE)
+    chance = estimate_chance(claim, start_s)
 
     most = -math.inf
     for index in range(fastest, best - 1, -1):

@@ -20,7 +20,7 @@ from benchmarks.serving.outages.rivals import Fallback, list_fallbacks, play_fal
 from benchmarks.serving.outages.situations import MODEL, Situation
 from benchmarks.serving.sites.nodes import play_drlctl as play_site
 from benchmarks.serving.sites.physics import START_S
-from benchmarks.serving.sites.spec import Disturbance, Hardware, SiteSpec
+from benchmarks.serving.sites.spec import Disturbance, Hardware, PlannedRequest, SiteSpec
 from benchmarks.tables import read_table
 from drlctl.runtime.messages.goals import DeviceGoals
 
@@ -83,6 +83,33 @@ def test_no_frame_is_missed_and_few_are_degraded(*, is_hard: bool) -> None:
     rivals = [play_fallback(camera, each, seed=1).score() for each in list_fallbacks(LADDER)]
     assert own.num_missed == 0
     assert own.failed_percent < min(each.failed_percent for each in rivals if not each.num_missed)
+
+
+def play_burst(camera: Situation, times_s: list[float]) -> list[str]:
+    """What has answered each request of a burst, which follows a request every second."""
+    physics = OutagePhysics(camera, seed=1)
+    arrivals_s = [*range(3), *(3 + each for each in times_s)]
+    physics.requests = [PlannedRequest(at_s, 0, MODEL) for at_s in arrivals_s]
+    nodes = OutageNodes(physics)
+    physics.run(nodes.submit)
+    losses = {each.request_id: each.losses for each in nodes.outcomes if each.status == "ok"}
+    return [losses.get(index, "missed") for index in range(3, len(arrivals_s))]
+
+
+def test_a_burst_preempts_a_slow_variant() -> None:
+    camera = make_camera(GOOD, DOWN, DOWN)
+    assert play_burst(camera, [0.0]) == ["int8"]
+    assert play_burst(camera, [0.0, 0.01, 0.02, 0.03, 0.04]) == ["student"] * 5
+
+
+def test_the_only_backup_goes_to_the_request_without_an_offload() -> None:
+    """Within the SLO, the link carries one file, and the device computes one student."""
+    camera = make_camera(70e3, 70e3)
+    slow = Hardware(2.5 / MODEL.reference_s, noise=0.0)
+    camera = camera._replace(
+        site=camera.site._replace(device=slow), ladder=LADDER._replace(codecs=())
+    )
+    assert play_burst(camera, [0.0, 0.0]) == ["", "student"]
 
 
 def test_a_good_link_needs_no_backup() -> None:

@@ -104,7 +104,7 @@ def start_backup(sim: SimState, request: SimulatedRequest) -> None:
     """Start the backup of an insured request, unless it would be late. Offloads go on."""
     path = safety_net.choose_backup_path(sim, request)
     backup = attempts.allocate(sim, request, request.node, path, request.hop)
-    safety_net.release(sim, request)
+    safety_net.note_start(sim, request, backup)
     estimator.update(sim, backup, NOTHING_AHEAD)
     if backup.estimate.expected_at_s > request.due_at_s:
         backup.state = ENDED

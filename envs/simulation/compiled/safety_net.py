@@ -9,7 +9,7 @@ from __future__ import annotations
 import math
 from collections.abc import Sequence
 
-from drlctl.envs.simulation.compiled import attempts, workers
+from drlctl.envs.simulation.compiled import attempts, pipeline, workers
 from drlctl.envs.simulation.compiled.state import (
     DEVICE,
     ENDED,
@@ -42,12 +42,36 @@ def insure(sim: SimState, request: SimulatedRequest) -> None:
         device.net, request.claim, _get_cores(sim, request), device.balance.in_time, sim.env.now_s
     )
     device.num_insured += request.is_insured
+    if request.is_insured:
+        _preempt(sim, request)
 
     place = device.first_open if device.net.is_overloaded and device.num_insured else NONE
     while place != NONE:
         if not sim.requests[place].claim.is_wanted:
             release(sim, sim.requests[place])
         place = sim.requests[place].following
+
+
+def _preempt(sim: SimState, new: SimulatedRequest) -> None:
+    """Cancel the jobs that are in the way of the reserve, and insure their requests again."""
+    device = sim.devices[new.node]
+    place = device.first_open
+    while place != NONE:
+        request = sim.requests[place]
+        place = request.following
+        job = attempts.find(sim, request.first_attempt, LOCAL)
+        if job == NONE or attempts.get_top(sim, sim.attempts[job]) > DEVICE:
+            continue
+
+        _collect_claims(sim, new.node, NONE)
+        claims = get_claims(sim, new.node)
+        wait_s = workers.estimate_wait_s(sim, new.node, new.due_at_s)
+        cores = _get_cores(sim, new)
+        if reserve.should_preempt(claims, request.claim, cores, wait_s, sim.env.now_s):
+            pipeline.cancel(sim, sim.attempts[job])
+            request.is_insured = True
+            device.num_insured += 1
+            want_backup(sim, request)
 
 
 def release(sim: SimState, request: SimulatedRequest) -> None:
@@ -80,11 +104,7 @@ def find_spare_s(sim: SimState, request: SimulatedRequest) -> float:
     """The time within which the device must have computed a request, to leave the reserve."""
     node = request.node
     own = _collect_claims(sim, node, request.place)
-    wait_s = workers.estimate_wait_s(sim, node, request.due_at_s)
-    state = sim.devices[node].net
-    return reserve.find_spare_s(
-        state, get_claims(sim, node), own, _get_cores(sim, request), wait_s, sim.env.now_s
-    )
+    return reserve.find_spare_s(get_claims(sim, node), own, _get_cores(sim, request), sim.env.now_s)
 
 
 def admits(sim: SimState, attempt: SimulatedAttempt) -> bool:
@@ -157,7 +177,9 @@ def note_start(sim: SimState, request: SimulatedRequest, attempt: SimulatedAttem
     state = sim.devices[request.node].net
     demand = sim.demands[attempt.path]
     is_released = demand.top == DEVICE
-    if not is_released and demand.has_stages[DEVICE]:
+    if is_released:
+        request.claim.done_at_s = now_s + _estimate_done_in_s(sim, attempt)
+    elif demand.has_stages[DEVICE]:
         done_at_s = now_s + _estimate_done_in_s(sim, attempt)
         is_released = not reserve.can_insure_stages(state, request.claim, done_at_s, now_s)
     if not is_released:
@@ -239,23 +261,43 @@ def want_backup(sim: SimState, request: SimulatedRequest) -> None:
 def pick(sim: SimState, node: int) -> int:
     """The insured request whose backup should start now, or NONE. It may be undecided."""
     device = sim.devices[node]
-    cores = sim.nodes[node].cores
-    _collect_claims(sim, node, NONE)
-    claims = get_claims(sim, node)
-    index = reserve.pick_claim(claims, cores, sim.nodes[node].num_wanted, sim.env.now_s)
+    index = _pick_claim(sim, node)
+    while index == 0 and _release_overbooked(sim, node):
+        index = _pick_claim(sim, node)
     if index == NO_CLAIM:
-        device.backup_at_s = reserve.find_last_start_s(claims, NO_CLAIM, cores)
+        claims = get_claims(sim, node)
+        device.backup_at_s = reserve.find_last_start_s(claims, NO_CLAIM, sim.nodes[node].cores)
         return NONE
 
     device.backup_at_s = math.inf
-    place = device.first_open
+    request = _find_insured(sim, node, index)
+    is_being_decided = request.first_attempt == NONE and device.num_questions > 0
+    return NONE if is_being_decided or _is_on_device(sim, request) else request.place
+
+
+def _pick_claim(sim: SimState, node: int) -> int:
+    _collect_claims(sim, node, NONE)
+    queue = sim.nodes[node]
+    return reserve.pick_claim(get_claims(sim, node), queue.cores, queue.num_wanted, sim.env.now_s)
+
+
+def _release_overbooked(sim: SimState, node: int) -> bool:
+    """Give up one of the collected claims if the workers cannot serve all. True if it did."""
+    wait_s = workers.estimate_wait_s(sim, node, _find_insured(sim, node, 0).due_at_s)
+    claims = get_claims(sim, node)
+    index = reserve.find_overbooked(claims, sim.nodes[node].cores, sim.env.now_s + wait_s)
+    if index != NO_CLAIM:
+        release(sim, _find_insured(sim, node, index))
+    return index != NO_CLAIM
+
+
+def _find_insured(sim: SimState, node: int, index: int) -> SimulatedRequest:
+    """The request that has the claim at this index."""
+    place = sim.devices[node].first_open
     while index or not sim.requests[place].is_insured:
         index -= sim.requests[place].is_insured
         place = sim.requests[place].following
-
-    request = sim.requests[place]
-    is_being_decided = request.first_attempt == NONE and device.num_questions > 0
-    return NONE if is_being_decided or _is_on_device(sim, request) else place
+    return sim.requests[place]
 
 
 def choose_backup_path(sim: SimState, request: SimulatedRequest) -> int:

@@ -215,7 +215,7 @@ class Dispatcher:
     def start_backup(self, request: DeviceRequest, at_s: float) -> None:
         """Start the backup of an insured request, unless it would be late. Offloads go on."""
         backup = self._net.make_backup(request, at_s)
-        self._net.release(request)
+        self._net.note_start(request, backup, at_s)
         if self._pipeline.estimator.update(backup, None, at_s).expected_at_s <= request.due_at_s:
             request.options = [each for each in request.options if each.plan.top > DEVICE]
             self._pipeline.start(backup, None, at_s)

@@ -43,6 +43,8 @@ class SafetyNet:
         """While there are any, when `pick` is due without another event."""
         self._claims: list[Claim] = []
         """Those of `insured`."""
+        self._jobs: dict[Attempt, Claim] = {}
+        """The attempts on the device that have taken the place of a claim, and may be preempted."""
         self._state = NetState()
         self._encodings_s: dict[tuple[str, str, str], float] = {}
         """(model version, variant, codec) -> the time of the last job that has only encoded."""
@@ -76,15 +78,33 @@ class SafetyNet:
         reserve.open_claim(claim, fastest_s, request.due_at_s, request.deadline_s)
         on_time_goal = limits.goals.in_time or 0.0
         if reserve.admit_claim(self._state, claim, self._num_workers, on_time_goal, at_s):
-            index = bisect_right(self._claims, claim.finish_by_s, key=attrgetter("finish_by_s"))
-            self._claims.insert(index, claim)
-            self.insured.insert(index, request)
-            request.claim = claim
+            self._add(request, claim)
             self._limiter.reserve(request, fastest)
+            self._preempt(request, at_s)
         elif self._state.is_overloaded:
             for other, its_claim in list(zip(self.insured, self._claims, strict=True)):
                 if not its_claim.is_wanted:
                     self.release(other)
+
+    def _add(self, request: DeviceRequest, claim: Claim) -> None:
+        index = bisect_right(self._claims, claim.finish_by_s, key=attrgetter("finish_by_s"))
+        self._claims.insert(index, claim)
+        self.insured.insert(index, request)
+        request.claim = claim
+
+    def _preempt(self, new: DeviceRequest, at_s: float) -> None:
+        """Cancel the jobs that are in the way of the reserve, and insure their requests again."""
+        self._jobs = {job: claim for job, claim in self._jobs.items() if job.state in ON_DEVICE}
+        for job, claim in sorted(self._jobs.items(), key=lambda each: each[1].finish_by_s):
+            wait_s = self._scheduler.estimate_wait_s(new, at_s)
+            can_stop = self._scheduler.capacities.find(job.request.hosted).is_cpu
+            if can_stop and reserve.should_preempt(
+                self._claims, claim, self._num_workers, wait_s, at_s
+            ):
+                assert isinstance(job.request, DeviceRequest)
+                self._node.pipeline.cancel(job, at_s)
+                self._add(job.request, claim)
+                self.want_backup(job.request, at_s)
 
     def release(self, request: DeviceRequest) -> None:
         """Give up a request's claim, if it has one."""
@@ -96,8 +116,7 @@ class SafetyNet:
     def find_spare_s(self, request: DeviceRequest, at_s: float) -> float:
         """The time within which the device must have computed a request, to leave the reserve."""
         own = NO_CLAIM if request.claim is None else self.insured.index(request)
-        wait_s = self._scheduler.estimate_wait_s(request, at_s)
-        return reserve.find_spare_s(self._state, self._claims, own, self._num_workers, wait_s, at_s)
+        return reserve.find_spare_s(self._claims, own, self._num_workers, at_s)
 
     def admits(self, attempt: Attempt, at_s: float) -> bool:
         """Whether the device's part of an attempt may start now.
@@ -154,7 +173,10 @@ class SafetyNet:
             return
 
         is_released = attempt.plan.top == DEVICE
-        if not is_released and attempt.plan.has_stages[DEVICE]:
+        if is_released:
+            claim.done_at_s = at_s + self._estimate_done_in_s(attempt, at_s)
+            self._jobs[attempt] = claim
+        elif attempt.plan.has_stages[DEVICE]:
             done_at_s = at_s + self._estimate_done_in_s(attempt, at_s)
             is_released = not reserve.can_insure_stages(self._state, claim, done_at_s, at_s)
         if not is_released:
@@ -234,6 +256,8 @@ class SafetyNet:
         """The insured request whose backup should start now. It may have to be decided first."""
         num_jobs = sum(not each.request.is_late for each in self._scheduler.list_own())
         index = reserve.pick_claim(self._claims, self._num_workers, num_jobs, at_s)
+        while index == 0 and self._release_overbooked(at_s):
+            index = reserve.pick_claim(self._claims, self._num_workers, num_jobs, at_s)
         if index == NO_CLAIM:
             self.next_at_s = reserve.find_last_start_s(self._claims, NO_CLAIM, self._num_workers)
             return None
@@ -243,6 +267,14 @@ class SafetyNet:
         request = self.insured[index]
         is_being_decided = request.first is None and bool(request.caller.questions)
         return None if is_being_decided or _is_on_device(request) else request
+
+    def _release_overbooked(self, at_s: float) -> bool:
+        """Give up a claim if the workers cannot serve all, and return whether there was one."""
+        free_at_s = at_s + self._scheduler.estimate_wait_s(self.insured[0], at_s)
+        index = reserve.find_overbooked(self._claims, self._num_workers, free_at_s)
+        if index != NO_CLAIM:
+            self.release(self.insured[index])
+        return index != NO_CLAIM
 
     def make_backup(self, request: DeviceRequest, at_s: float) -> Attempt:
         """An attempt on the device, with the rung that suits a request now."""

@@ -36,6 +36,44 @@ def test_a_wanted_backup_overtakes_only_if_the_reserve_remains() -> None:
     assert [reserve.pick_claim(claims, 1, 1, at_s) for at_s in (0.8, 0.86)] == [NO_CLAIM, 0]
 
 
+@pytest.mark.parametrize(
+    ("wait_s", "expected"),
+    [
+        pytest.param(0.3, False, id="it leaves the reserve"),
+        pytest.param(0.5, True, id="it takes the reserve"),
+    ],
+)
+def test_a_job_gives_way_to_a_burst(wait_s: float, *, expected: bool) -> None:
+    burst = [make_claim(0.1) for _ in range(5)]  # they must start after 0.51 s
+    job = make_claim(0.0)
+    job.done_at_s = 0.1 + wait_s
+    assert reserve.should_preempt(burst, job, 1, wait_s, 0.1) == expected
+
+
+def test_a_job_goes_on_if_its_fastest_rung_would_end_no_sooner() -> None:
+    job = make_claim(0.0)
+    job.done_at_s = 0.2
+    assert not reserve.should_preempt([make_claim(0.1) for _ in range(9)], job, 1, 0.1, 0.1)
+
+
+@pytest.mark.parametrize(
+    ("chances", "free_at_s", "expected"),
+    [
+        pytest.param((0.5, 0.9, 0.0), 0.66, NO_CLAIM, id="only the margins are used up"),
+        pytest.param((0.5, 0.9, 0.0), 0.7, 1, id="the likeliest"),
+        pytest.param((0.5, 0.0, 0.9), 0.8, 0, id="a later one would not help"),
+        pytest.param((0.0, 0.0, 0.0), 0.8, NO_CLAIM, id="none has an offload"),
+    ],
+)
+def test_an_overbooked_reserve_gives_up_a_claim(
+    chances: tuple[float, ...], free_at_s: float, expected: int
+) -> None:
+    claims = [make_claim(0.0) for _ in chances]
+    for claim, chance in zip(claims, chances, strict=True):
+        claim.chance, claim.overdue_at_s = chance, 0.9
+    assert reserve.find_overbooked(claims, 1, free_at_s) == expected
+
+
 def test_a_device_insures_only_what_its_fastest_rung_keeps_up_with() -> None:
     assert all(admit_all(NetState(), [0.11 * index for index in range(500)]))
     assert not any(admit_all(NetState(), [0.05 * index for index in range(100)])[10:])

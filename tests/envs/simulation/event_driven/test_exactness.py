@@ -198,12 +198,17 @@ DEGRADING = {
         "topology__device": TierConfig(full_model_s=0.2, cores=2),
     },
     "overload": {"workload__rate_per_s": 60.0, "workload__burst_rate_per_s": 90.0},
+    "bursts": {
+        "workload__deadline_s": 0.1,
+        "workload__rate_per_s": 6.0,
+        "workload__burst_rate_per_s": 20.0,
+    },
     "waivers": {"topology__uplink": BREAKING, "goals": Goals(in_time=0.7)},
     "an energy budget": {"topology__uplink": BREAKING, "goals": Goals(energy_joules=1e9)},
 }
 
 
-@pytest.mark.parametrize("name", long_except(DEGRADING, "outages", "waivers"))
+@pytest.mark.parametrize("name", long_except(DEGRADING, "outages", "bursts", "waivers"))
 def test_it_is_exact_with_a_safety_net(name: str) -> None:
     """Both simulators insure the same requests, and give them the same backups."""
     techniques = Techniques(codecs=("identity", "int8+zstd"), image_codecs=("webp30",))
