@@ -78,7 +78,7 @@ class Camera:
         self._fault: _Fault | None = None
         """The last thing that went wrong since the frame of the last response was read."""
         self._reading_since_s = self._read_at_s = -math.inf
-        """When the source gave the first frame since its last loss, and when the latest."""
+        """When the source gave the first frame since its last loss or pause, and when the latest."""
         self._client: Client | None = None
         self._down_at_s = 0.0
         """When a check last found the camera newly down."""
@@ -169,7 +169,9 @@ class Camera:
 
     def _note_frame(self) -> None:
         now_s = time.monotonic()
-        if (fault := self._fault) and fault.state == "down" and fault.at_s >= self._read_at_s:
+        fault = self._fault
+        was_lost = fault is not None and fault.state == "down" and fault.at_s >= self._read_at_s
+        if was_lost or now_s - self._read_at_s > PATIENCE_S:
             self._reading_since_s = now_s
         self._read_at_s = now_s
 

@@ -25,6 +25,12 @@ def make_camera(fps: float | None = None) -> Camera:
     return Camera("door", CameraConfig(source="rtsp://door", fps=fps), "", print, threading.Event())
 
 
+def read_frames_for(camera: Camera, clock: SimpleNamespace, duration_s: int) -> None:
+    for _ in range(duration_s):
+        clock.now_s += 1
+        camera._note_frame()
+
+
 def test_a_camera_that_ends_after_each_image_is_not_down(clock: SimpleNamespace) -> None:
     camera = make_camera()
     for _ in range(20):
@@ -66,14 +72,13 @@ def test_a_camera_is_missed_only_after_its_own_period(clock: SimpleNamespace) ->
     [(False, 4, "the device is unreachable"), (True, 14, "its frames get no response from the")],
 )
 def test_a_camera_that_gives_frames_is_not_blamed_for_its_device(
-    clock: SimpleNamespace, *, is_connected: bool, after_s: float, reason: str
+    clock: SimpleNamespace, *, is_connected: bool, after_s: int, reason: str
 ) -> None:
     """No request has reached its timeout yet."""
     camera = make_camera()
     camera._client = SimpleNamespace(is_connected=is_connected)
     camera._note_response(100)
-    clock.now_s += after_s
-    camera._note_frame()
+    read_frames_for(camera, clock, after_s)
     assert camera.check().state == "failing"
     assert camera.check().reason.startswith(reason)
 
@@ -91,9 +96,23 @@ def test_a_camera_that_is_back_stays_down_until_its_first_response(clock: Simple
     clock.now_s = 120
     camera._note_frame()
     assert (camera.check().state, camera.check().reason) == ("down", "Connection refused")
-    clock.now_s = 124
-    camera._note_frame()
+    read_frames_for(camera, clock, 4)
     assert camera.check().state == "failing"
+
+
+def test_the_last_frame_of_a_silent_camera_does_not_blame_the_device(
+    clock: SimpleNamespace,
+) -> None:
+    """The decoder gives it up only when the source times out."""
+    camera = make_camera()
+    camera._client = SimpleNamespace(is_connected=True)
+    read_frames_for(camera, clock, 5)
+    camera._note_response(clock.now_s)
+
+    clock.now_s += 10
+    camera._note_frame()
+    camera._note_fault("down", "timed out")
+    assert camera.check().state == "down"
 
 
 def test_a_blocked_log_holds_up_no_thread(monkeypatch: pytest.MonkeyPatch) -> None:
