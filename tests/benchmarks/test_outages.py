@@ -13,6 +13,7 @@ from pathlib import Path
 import pytest
 from msgspec.structs import replace
 
+from benchmarks.serving.outages.clairvoyant import plan_clairvoyantly
 from benchmarks.serving.outages.ladder import Ladder, Option
 from benchmarks.serving.outages.nodes import OutageNodes, play_drlctl
 from benchmarks.serving.outages.physics import OutagePhysics
@@ -63,6 +64,14 @@ def test_only_a_patient_fallback_waits_for_the_exact_prediction() -> None:
     patient = hasty._replace(is_patient=True)
     assert play_fallback(camera, hasty, seed=0).score().failed_percent == 50
     assert play_fallback(camera, patient, seed=0).score().failed_percent == 0
+
+
+def test_the_clairvoyant_plan_takes_turns_between_variants_in_an_outage() -> None:
+    """Two requests come in 400 ms, and `int8` with the student take 385 ms."""
+    good, down = (OutagePhysics(make_camera(*[rate] * 5), seed=0) for rate in (GOOD, 100.0))
+    assert plan_clairvoyantly(good).failed_percent == 0
+    assert plan_clairvoyantly(down).num_missed == 0
+    assert plan_clairvoyantly(down).failed_percent == pytest.approx((5 + 50) / 2, abs=3)
 
 
 def play_within(situation: Situation, **changes: object) -> tuple[OutagePhysics, OutageNodes]:
@@ -186,4 +195,4 @@ def test_the_command_prints_a_row_for_each_system(tmp_path: Path) -> None:
     (saved,) = tmp_path.glob("runs/benchmarks/*/outages.json")
     rows = read_table(saved).rows
     assert [row[0] for row in rows][::4] == ["fallback, tuned once", "drlctl"]
-    assert all(isinstance(row[1], float) and 0 < row[1] < 50 for row in rows)
+    assert all(isinstance(row[1], float) and 0 <= row[1] < 50 for row in rows)

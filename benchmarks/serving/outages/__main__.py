@@ -1,11 +1,11 @@
 """Generated outages: the failed requests of drlctl with --degrade, and of hand-written fallbacks.
 
-    python -m benchmarks.serving.outages TRACES LADDER --first 3000 --count 50
+    python -m benchmarks.serving.outages TRACES LADDER --first 7000 --count 50
 
 SIMULATED, with drlctl's real state machines and no settings. A request fails if it is late or lost,
 or if its prediction differs from the full model's. The fallbacks are tuned on the same links, but
 on other requests than they are judged on. A situation takes about 2 CPU-seconds.
-Situations below 200, and from 1000 to 2049, have been used. Judge a change on others.
+Situations below 200, and from 1000 to 6049, have been used. Judge a change on others.
 """
 
 from __future__ import annotations
@@ -19,9 +19,10 @@ from statistics import fmean
 
 import numpy as np
 
+from benchmarks.serving.outages.clairvoyant import plan_clairvoyantly
 from benchmarks.serving.outages.ladder import read_ladder
 from benchmarks.serving.outages.nodes import play_drlctl
-from benchmarks.serving.outages.physics import Score
+from benchmarks.serving.outages.physics import OutagePhysics, Score
 from benchmarks.serving.outages.rivals import Fallback, list_fallbacks, play_fallback
 from benchmarks.serving.outages.situations import Situation, draw_situation, load_traces
 from benchmarks.tables import Interval, Recorder, Share
@@ -34,6 +35,10 @@ NUM_RESAMPLES = 2000
 def judge_drlctl(situation: Situation) -> Score:
     logging.disable(logging.WARNING)
     return play_drlctl(situation, TEST_SEED).score()
+
+
+def judge_clairvoyant(situation: Situation) -> Score:
+    return plan_clairvoyantly(OutagePhysics(situation, TEST_SEED))
 
 
 def rate_fallbacks(situation: Situation) -> dict[Fallback, float]:
@@ -79,7 +84,7 @@ def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=formatter)
     parser.add_argument("traces", type=Path, help="a folder of measured traces (situations.py)")
     parser.add_argument("ladder", type=Path, help="a table of images (ladder.py)")
-    parser.add_argument("--first", type=int, default=3000, help="the first situation's number")
+    parser.add_argument("--first", type=int, default=7000, help="the first situation's number")
     parser.add_argument("--count", type=int, default=20)
     given = parser.parse_args()
     if not load_traces(given.traces):
@@ -92,6 +97,7 @@ def main() -> None:
     with ProcessPoolExecutor(count_usable_cores()) as pool:
         own = list(pool.map(judge_drlctl, situations))
         rivals = judge_rivals(situations, list(pool.map(rate_fallbacks, situations)))
+        clairvoyant = list(pool.map(judge_clairvoyant, situations))
 
     table = recorder.start_table(
         "outages",
@@ -106,7 +112,7 @@ def main() -> None:
         },
     )
     is_even = [each.is_evenly_spaced and each.keeps_up for each in situations]
-    for name, scores in (rivals | {"drlctl": own}).items():
+    for name, scores in (rivals | {"drlctl": own, "clairvoyant": clairvoyant}).items():
         even = [score for score, counts in zip(scores, is_even, strict=True) if counts]
         table.add(
             name,

@@ -78,7 +78,7 @@ class Camera:
         self._fault: _Fault | None = None
         """The last thing that went wrong since the frame of the last response was read."""
         self._reading_since_s = self._read_at_s = -math.inf
-        """When the source gave the first frame since its last loss or pause, and when the latest."""
+        """When the source gave the first frame since its last loss or pause, and its latest."""
         self._client: Client | None = None
         self._down_at_s = 0.0
         """When a check last found the camera newly down."""
