@@ -19,6 +19,7 @@ DEFAULT_NAMES = ("overhead", "daemon", "sim_speed")
 """No change may make these slower."""
 HELPERS = (
     "backend_servers",
+    "cpu_time",
     "drives",
     "echo",
     "flower_job",

@@ -26,10 +26,10 @@ from pathlib import Path
 
 import numpy as np
 import onnxruntime as ort
-import psutil
 from tokenizers import Tokenizer
 
 import drlctl
+from benchmarks.performance.cpu_time import read_family_cpu_s
 from benchmarks.tables import Recorder
 
 NUM_TEXTS, REPEATS = 64, 9
@@ -108,11 +108,6 @@ def list_interfaces(client: drlctl.Client, url: str) -> dict[str, Embed]:
     }
 
 
-def read_cpu_s() -> float:
-    own = psutil.Process()
-    return sum(sum(each.cpu_times()[:2]) for each in (own, *own.children(recursive=True)))
-
-
 def compare(ways: dict[str, Embed], num_words: range) -> dict[str, tuple[float, float]]:
     """Each way's CPU seconds, and the largest difference of its values from the first way's."""
     rng = np.random.default_rng(0)
@@ -122,9 +117,9 @@ def compare(ways: dict[str, Embed], num_words: range) -> dict[str, tuple[float, 
         texts = draw_texts(rng, num_words)
         results = []
         for name, embed in ways.items():
-            began_s = read_cpu_s()
+            began_s = read_family_cpu_s()
             results.append(embed(texts))
-            times_s[name].append(read_cpu_s() - began_s)
+            times_s[name].append(read_family_cpu_s() - began_s)
             differences[name] = max(differences[name], np.abs(results[-1] - results[0]).max())
     return {name: (statistics.median(times_s[name]), float(differences[name])) for name in ways}
 

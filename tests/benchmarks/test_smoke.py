@@ -65,6 +65,7 @@ ONLY_STARTED = (
     "exactness",
     "fit_speakers",
     "forms",
+    "gaps",
     "joining",
     "libraries",
     "links",

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import ctypes
 import json
 import os
 import shutil
@@ -18,6 +17,7 @@ from typing import NamedTuple
 
 import psutil
 
+from benchmarks.performance.cpu_time import list_family, read_cpu_s
 from benchmarks.performance.request_cost.inputs import make_body
 from benchmarks.performance.request_cost.load import encode_request
 from benchmarks.serving.attainment import find_free_place
@@ -70,19 +70,7 @@ class Server(NamedTuple):
 
     def read_cpu_s(self) -> dict[str, float]:
         """The CPU time so far of each machine, with all threads and processes."""
-        return {machine: sum(map(_read_cpu_s, pids)) for machine, pids in self.pids.items()}
-
-
-def _read_cpu_s(pid: int) -> float:
-    """A process's CPU time. That of psutil has a resolution of only 10 ms."""
-    clock = ctypes.c_int()
-    if error := ctypes.CDLL(None).clock_getcpuclockid(pid, ctypes.byref(clock)):
-        raise OSError(error, f"process {pid} has ended during the measurement")
-    return time.clock_gettime(clock.value)
-
-
-def _list_family(pid: int) -> list[int]:
-    return [pid, *(child.pid for child in psutil.Process(pid).children(recursive=True))]
+        return {machine: sum(map(read_cpu_s, pids)) for machine, pids in self.pids.items()}
 
 
 class Launcher:
@@ -161,10 +149,10 @@ class Launcher:
         self._wait_for(private.name, private, "device")
 
         (node,) = [one for one in psutil.Process(first.pid).children() if "join" in one.cmdline()]
-        edge = _list_family(node.pid)
-        controller = [pid for pid in _list_family(first.pid) if pid not in edge]
-        offloading = {"device": _list_family(slow.pids["device"][0]), "edge": edge}
-        local = {"device": _list_family(private.pids["device"][0])}
+        edge = list_family(node.pid)
+        controller = [pid for pid in list_family(first.pid) if pid not in edge]
+        offloading = {"device": list_family(slow.pids["device"][0]), "edge": edge}
+        local = {"device": list_family(private.pids["device"][0])}
         return (
             slow._replace(name=name, pids=offloading | {"controller": controller}),
             private._replace(name=name, pids=local | {"controller": controller}),
@@ -204,14 +192,14 @@ class Launcher:
         program = (HERE / "kserve_server.py", self._work / "tensor.onnx", server.port)
         process = self._start("kserve", python, *program)
         self._wait_for("kserve", server)
-        return server._replace(pids={"device": _list_family(process.pid)})
+        return server._replace(pids={"device": list_family(process.pid)})
 
 
 def _kill_family(process: subprocess.Popen[bytes]) -> None:
     if process.poll() is not None:  # its id may be another's by now
         return
     with suppress(psutil.NoSuchProcess):
-        for member in _list_family(process.pid):
+        for member in list_family(process.pid):
             with suppress(ProcessLookupError):
                 os.kill(member, signal.SIGKILL)
 

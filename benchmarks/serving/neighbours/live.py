@@ -134,6 +134,14 @@ def found_site(site: Site) -> None:
     site.wait_for_neighbours(0)
 
 
+def start_sharing(site: Site) -> None:
+    """Start the server for just long enough to make all devices neighbours."""
+    site.start("server", "init")
+    site.run("server", "release", '--set=topology.neighbours=["cam-*"]', "--no-wait")
+    site.wait_for_neighbours(len(DEVICES) - 1)
+    site.kill("server")
+
+
 def send(site: Site, device: str, due_at_s: float) -> Answer:
     connection = http.client.HTTPConnection(site.pages[device], timeout=WAIT_S)
     try:
@@ -187,10 +195,7 @@ def measure_live(recorder: Recorder, seed: int, duration_s: float) -> None:
         alone = play(site, frames)
         add_row("three, alone", alone)
 
-        site.start("server", "init")
-        site.run("server", "release", '--set=topology.neighbours=["cam-*"]', "--no-wait")
-        site.wait_for_neighbours(len(DEVICES) - 1)
-        site.kill("server")
+        start_sharing(site)
         add_row("three, sharing", play(site, frames))
         add_row("the first two, alone", leave_out_last(alone))
         survivors = leave_out_last(play(site, frames, killed=DEVICES[-1]))

@@ -1,0 +1,1 @@
+"""The bytes of exact requests through each interface."""

@@ -1,0 +1,1 @@
+"""The CPU time of each feature, beside the plain way of doing the same job."""
