@@ -235,13 +235,13 @@ def prepare_request(
         options, manifest, sent, wants_tensors=wants_tensors
     )
     is_list = len(sent.items) > 1  # caches and lossy techniques are calibrated on single texts
-    grace_s = 0.0 if options.get("deadline_s") else max(0.0, model.timeout_s - model.deadline_s)
+    deadline_s, grace_s = choose_deadline_s(options, model)
     try:
         submit = Submit(
             request_id=0,
             model=manifest.model,
             version=manifest.version,
-            deadline_s=options.get("deadline_s") or model.deadline_s,
+            deadline_s=deadline_s,
             grace_s=grace_s,
             decision=decision,
             tenant=options.get("tenant", ""),
@@ -285,6 +285,13 @@ def _choose_outputs(
     if sent.is_text and not wants_tensors:
         wanted = [manifest.output_names[index] for index in manifest.reading.outputs]
     return False, False, _list_omitted(manifest, wanted) if wanted else ()
+
+
+def choose_deadline_s(options: RequestOptions, model: ServedModel) -> tuple[float, float]:
+    """A request's deadline, and the time from that to its timeout."""
+    if hard_s := options.get("deadline_s"):
+        return hard_s, 0.0
+    return model.deadline_s, max(0.0, model.timeout_s - model.deadline_s)
 
 
 def _list_omitted(manifest: Manifest, wanted: list[str]) -> OmittedOutputs:

@@ -23,7 +23,7 @@ from drlctl.runtime.core.policy import DEFAULT_LIMITS, DevicePolicy, RequestLimi
 from drlctl.runtime.errors import OtherVersion
 from drlctl.runtime.inference.fingerprint import Fingerprint, Sketcher
 from drlctl.runtime.media import images
-from drlctl.runtime.messages import Message, ReleaseRef, Speed, Status
+from drlctl.runtime.messages import Message, ReleaseRef, Speed, Status, Submit
 from drlctl.runtime.messages.common import OmittedOutputs, WantsObjects
 from drlctl.runtime.messages.health import Condition
 from drlctl.runtime.messages.video import Packets, VideoFault
@@ -65,6 +65,15 @@ class FrontendFull(msgspec.Struct, frozen=True, kw_only=True):
     """A device's frontend has no connection left for a new request, unless an old one gives way."""
 
     peer: bytes
+    at_s: float
+
+
+class Shed(msgspec.Struct, frozen=True, kw_only=True):
+    """A device's frontend has refused a request unread, on the advice of the device's Shedder."""
+
+    peer: bytes
+    submit: Submit
+    lag_s: float
     at_s: float
 
 
@@ -284,6 +293,7 @@ Event = (
     | Revoked
     | NeighboursNamed
     | FrontendFull
+    | Shed
     | Rejected
     | NotUnderstood
     | Computed

@@ -451,6 +451,12 @@ class NodeLoop:
             if reply.cancelled():
                 self._take_from_frontend(Cancel(request_id=request_id), NO_PAYLOAD)
 
+    def shed(self, submit: Submit, lag_s: float) -> None:
+        """Tell the state machine of a request that the frontend has shed. It gets a new id."""
+        numbered = replace(submit, request_id=next(self._request_ids))
+        at_s = time.perf_counter()
+        self._step(events.Shed(peer=self._frontend_peer, submit=numbered, lag_s=lag_s, at_s=at_s))
+
     def confirm(self, confirmation: Confirmation) -> None:
         """Tell the state machine that a client of the frontend has received its response."""
         self._take_from_frontend(confirmation, NO_PAYLOAD)

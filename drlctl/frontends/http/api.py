@@ -23,7 +23,7 @@ import time
 import zlib
 from collections.abc import AsyncIterator, Callable, Mapping
 from concurrent.futures import ThreadPoolExecutor
-from functools import lru_cache, partial
+from functools import cache, lru_cache, partial
 from typing import Any
 from urllib.parse import parse_qsl
 
@@ -35,7 +35,13 @@ from PIL import PngImagePlugin
 from drlctl.client.client import MAX_REPEATS
 from drlctl.client.request_inputs import Data, is_file_array, is_quick_to_convert, takes_drawing
 from drlctl.client.responses import DeadlineMissed, Overloaded, RequestFailed
-from drlctl.client.submitter import PreparedRequest, RequestOptions, ServedModel, prepare_request
+from drlctl.client.submitter import (
+    PreparedRequest,
+    RequestOptions,
+    ServedModel,
+    choose_deadline_s,
+    prepare_request,
+)
 from drlctl.frontends.http.device import LocalDevice
 from drlctl.frontends.http.replies import JSON_LENGTH, Replier, respond_json
 from drlctl.frontends.inference_protocol import (
@@ -49,6 +55,7 @@ from drlctl.frontends.inference_protocol import (
 from drlctl.http_server.connection import MAX_CONNECTIONS, HttpConnection, HttpRequest, HttpResponse
 from drlctl.monitoring.http_status import make_api_error
 from drlctl.runtime.artifacts.manifest import Manifest
+from drlctl.runtime.core.request import Failed
 from drlctl.runtime.errors import (
     DrlctlError,
     InvalidInput,
@@ -61,7 +68,7 @@ from drlctl.runtime.errors import (
 from drlctl.runtime.host.limits import read_free_memory_bytes
 from drlctl.runtime.host.software import SOFTWARE_VERSION
 from drlctl.runtime.media.images import JPEG_OR_PNG
-from drlctl.runtime.messages import Submit
+from drlctl.runtime.messages import MAX_NAME_CHARS, Submit
 from drlctl.runtime.transport.codecs.payload import MAX_TENSOR_BYTES, pack
 
 OPTIONS = (
@@ -97,6 +104,8 @@ QUICK_JSON_BYTES = 1 << 14
 _READER = ThreadPoolExecutor(1, "json")
 _TEXTS = re.compile(rb'"BYTES"|\\')
 """Matches the datatype of texts in JSON, and any escape that could hide it."""
+_OWN_DEADLINE = re.compile(rb'"(?:deadline_s|timeout)"')
+"""Matches the parameters that replace the deadline of the query or the site."""
 _INDEX = "/v2/repository/index"
 _SERVER_PATHS = ("/v2", "/v2/health/live", "/v2/health/ready", "/v2/models", _INDEX)
 """The paths that do not belong to one model."""
@@ -146,7 +155,10 @@ class InferenceApi:
                 return self._describe(request.method, path, match)
             with _HangUpCounter(device, request):
                 await self._receive(request, body)
-            if self._num_unanswered >= MAX_UNANSWERED and not device.make_room():
+            has_room = self._num_unanswered < MAX_UNANSWERED
+            if refusal := _shed_unread(device, match, request, body, has_room=has_room):
+                return refusal
+            if not has_room and not device.make_room():
                 raise _Refusal(503, f"{MAX_UNANSWERED} requests are in flight")
             self._num_unanswered += 1
             try:
@@ -298,6 +310,54 @@ def _find_model(device: LocalDevice, path: re.Match[str]) -> ServedModel:
         return device.find_model(path["name"], path["version"] or "")
     except UnknownModel as exc:
         raise _Refusal(404, str(exc)) from exc
+
+
+def _shed_unread(
+    device: LocalDevice,
+    path: re.Match[str],
+    request: HttpRequest,
+    body: bytearray,
+    *,
+    has_room: bool,
+) -> HttpResponse | None:
+    """The refusal of a request that the device sheds whatever its body is; else None."""
+    options = _read_query(request.query, path["name"])
+    if has_room and not options.get("deadline_s"):
+        return None
+
+    model = _find_model(device, path)
+    deadline_s, grace_s = choose_deadline_s(options, model)
+    now_s = time.perf_counter()
+    submit = Submit(
+        request_id=0,
+        model=model.manifest.model,
+        deadline_s=deadline_s,
+        grace_s=grace_s,
+        waited_s=now_s - request.began_at_s,
+        tenant=options.get("tenant", "")[:MAX_NAME_CHARS],
+    )
+    lag_s = request.connection.measure_lag_s(request)
+    failed = device.shedder.find_failure(
+        _postpone_timeout(submit, request), lag_s, now_s, has_room=has_room
+    )
+    if failed is None or _OWN_DEADLINE.search(body, 0, _find_json_end(request, body)):
+        return None
+
+    device.shed(submit, lag_s)
+    return _make_shed_response(failed)
+
+
+def _find_json_end(request: HttpRequest, body: bytearray) -> int:
+    """The length of the body's part that may have parameters."""
+    if not body[:1024].lstrip().startswith(b"{"):
+        return 0
+    return _read_length(request, JSON_LENGTH) or len(body)
+
+
+@cache
+def _make_shed_response(failed: Failed) -> HttpResponse:
+    status = 504 if failed.status == "deadline" else 503
+    return make_api_error(status, f"{failed.status}: {failed.message}")
 
 
 async def _infer(

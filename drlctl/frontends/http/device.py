@@ -20,6 +20,8 @@ class LocalDevice:
         assert isinstance(node.machine, DeviceMachine), "only devices serve the API"
         self.submit = node.submit
         self.confirm = node.confirm
+        self.shed = node.shed
+        self.shedder = node.machine.shedder
         self.make_room = node.make_room
         self.try_image = node.try_image
         self.throttle = node.throttle

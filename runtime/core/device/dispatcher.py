@@ -116,7 +116,7 @@ class Dispatcher:
         """When a link or the event loop will have room for a waiting request."""
         self.link_full_at_s = -math.inf
         """When a link last had no room for an attempt."""
-        self._lag_guard = LagGuard()
+        self.lag_guard = LagGuard()
         self._late_throttle = LateThrottle()
         self._node = node
         self._pipeline = node.pipeline
@@ -133,7 +133,7 @@ class Dispatcher:
             return True
         if is_long_lag(request.lag_s, request.deadline_s):
             self._node.counters["waited_for_cpu"] += 1
-        return self._lag_guard.admit(request.lag_s, request.deadline_s, at_s)
+        return self.lag_guard.admit(request.lag_s, request.deadline_s, at_s)
 
     def hold_undecided(self, request: DeviceRequest, at_s: float) -> bool:
         """Queue a request unless it can be decided now, and return whether it has to wait."""
@@ -447,7 +447,7 @@ class Dispatcher:
 
         If so, a timer is set for it.
         """
-        until_s = self._lag_guard.saturated_until_s
+        until_s = self.lag_guard.saturated_until_s
         if not request.is_late or at_s >= until_s:
             return False
         self._retry_by(until_s)

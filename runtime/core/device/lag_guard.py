@@ -57,13 +57,22 @@ class LagGuard:
 
     def admit(self, lag_s: float, deadline_s: float, at_s: float) -> bool:
         """Whether the loop has time for a request that has waited `lag_s` for it."""
+        is_shed = self.sheds(lag_s, deadline_s, at_s)
+        self._queued_share = self._add_to_share(lag_s, deadline_s, at_s)
+        self._last_at_s = at_s
+        if is_shed:
+            self.saturated_until_s = at_s + SATURATED_S
+        return not is_shed
+
+    def sheds(self, lag_s: float, deadline_s: float, at_s: float) -> bool:
+        """Whether `admit` would refuse such a request. It changes nothing."""
+        if not is_long_lag(lag_s, deadline_s):
+            return False
+        return self._add_to_share(lag_s, deadline_s, at_s) >= STANDING_SHARE
+
+    def _add_to_share(self, lag_s: float, deadline_s: float, at_s: float) -> float:
+        """The share of the recent time in which requests have waited, with one more request."""
         memory_s = max(MIN_MEMORY_S, deadline_s)
         gap_s = at_s - self._last_at_s
-        self._last_at_s = at_s
-        self._queued_share *= math.exp(-gap_s / memory_s)
-        self._queued_share += min(lag_s, gap_s, STALL_S) / memory_s  # one long pause is no queue
-
-        if not is_long_lag(lag_s, deadline_s) or self._queued_share < STANDING_SHARE:
-            return True
-        self.saturated_until_s = at_s + SATURATED_S
-        return False
+        queued_s = min(lag_s, gap_s, STALL_S)  # one long pause is no queue
+        return self._queued_share * math.exp(-gap_s / memory_s) + queued_s / memory_s

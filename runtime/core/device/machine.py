@@ -38,6 +38,7 @@ from drlctl.runtime.core.device.request import DeviceRequest, Signal
 from drlctl.runtime.core.device.request_flow import RequestFlow
 from drlctl.runtime.core.device.routes import Routes
 from drlctl.runtime.core.device.safety_net import SafetyNet
+from drlctl.runtime.core.device.shedder import Shedder
 from drlctl.runtime.core.device.slo import SloCounter
 from drlctl.runtime.core.events import (
     Announced,
@@ -51,6 +52,7 @@ from drlctl.runtime.core.events import (
     NeighboursNamed,
     Received,
     Send,
+    Shed,
     Tick,
 )
 from drlctl.runtime.core.machine import NodeMachine
@@ -109,6 +111,7 @@ class DeviceMachine:
         self._borrowing = Borrowing(node, self._limiter, self.net)
         failover = Failover(node, backups, self.net, self._limiter, self._borrowing)
         self.dispatcher = Dispatcher(node, backups, self.net, self.ledger, self._borrowing)
+        self.shedder = Shedder(self.dispatcher.lag_guard, node.counters)
         routes = Routes(node, self.dispatcher, backups)
         self.observer = Observer(
             node, self.dispatcher, routes, self.net, radio=radio, ledger=self.ledger
@@ -374,7 +377,7 @@ class DeviceMachine:
     def _on_client_message(self, event: Received) -> None:
         node = self.node
         message = event.message
-        self._note_use(event)
+        self._note_use(message, event.at_s)
 
         match message:
             case Submit():
@@ -397,15 +400,13 @@ class DeviceMachine:
             case _:
                 node.handle(event)
 
-    def _note_use(self, event: Received) -> None:
+    def _note_use(self, message: messages.Message, at_s: float) -> None:
         """A client's message keeps the device awake, and a request also keeps it busy."""
-        self._used_at_s = event.at_s
-        if isinstance(event.message, Submit):
-            self._busy_until_s = heartbeat.extend_busy(
-                self._busy_until_s, self._idle_after_s, event.at_s
-            )
+        self._used_at_s = at_s
+        if isinstance(message, Submit):
+            self._busy_until_s = heartbeat.extend_busy(self._busy_until_s, self._idle_after_s, at_s)
         if self._rest_s:
-            self._set_rest(event.at_s)
+            self._set_rest(at_s)
 
     def _on_decided(self, event: Received, decided: messages.Decided) -> None:
         caller = self.node.clients.find(event.peer, 0)
@@ -470,6 +471,19 @@ class DeviceMachine:
         self.outcomes.heartbeat_joules = 0.0
         self.slo.watch(request)
         self._resume(request, None, event.at_s)
+
+    def _on_shed(self, event: Shed) -> None:
+        """Count and report a request that a frontend has refused."""
+        caller = self.node.clients.note_request(event.peer, 0, event.at_s)
+        self._note_use(event.submit, event.at_s)
+        self.num_arrivals += 1
+        self.lender.note_own_request(self.observer.count_arrival(event.at_s), event.at_s)
+
+        failed = self.shedder.shed(event.submit, event.lag_s, event.at_s)
+        outcome = self.outcomes.record_refusal(event.submit, failed, next_version="")
+        self.slo.count_shed(outcome)
+        self.node.out.append(Send(target="down", peer=caller.peer, message=outcome))
+        self._report(caller, outcome, None)
 
     def _evict_late_work(self, request: DeviceRequest, at_s: float) -> Failed | None:
         """End late requests until a new one fits the limits. Return its refusal if it cannot."""
@@ -587,18 +601,23 @@ class DeviceMachine:
                 self._on_tick(event)
             case NeighboursNamed():
                 self._on_neighbours_named(event)
+            case Shed():
+                self._on_shed(event)
             case FrontendFull():
                 self._free_connection(event.peer, event.at_s)
             case Coded():
                 node.pipeline.on_encoded(event)
             case Inspected():
-                if node.pipeline.record_inspection(event) is not None:
-                    self._resume(self.requests[event.request_id], "inspected", event.at_s)
+                self._on_inspected(event)
             case ConnectionChanged(source="up"):
                 node.handle(event)
                 self._choose_edge(event)
             case _:
                 node.handle(event)
+
+    def _on_inspected(self, event: Inspected) -> None:
+        if self.node.pipeline.record_inspection(event) is not None:
+            self._resume(self.requests[event.request_id], "inspected", event.at_s)
 
     def _on_server_message(self, event: Received) -> None:
         is_echo = isinstance(event.message, messages.Pong) and bool(event.payload.frames)

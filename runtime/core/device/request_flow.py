@@ -45,6 +45,7 @@ from drlctl.runtime.core.device.outcomes import (
 )
 from drlctl.runtime.core.device.request import ON_DEVICE, DeviceRequest, Flow, Signal, TakenDecision
 from drlctl.runtime.core.device.safety_net import SafetyNet, find_last_delivery_s
+from drlctl.runtime.core.device.shedder import TOO_BUSY
 from drlctl.runtime.core.events import Send
 from drlctl.runtime.core.latency import OVERDUE_S
 from drlctl.runtime.core.machine import NodeMachine
@@ -57,7 +58,6 @@ from drlctl.runtime.transport.codecs import PACKED
 from drlctl.runtime.transport.codecs.payload import try_unpack
 
 NO_CAPACITY = Failed("overload", "no machine had capacity for the request before its deadline")
-TOO_BUSY = Failed("overload", "the device gets more requests than its CPU can handle")
 RETRYABLE_STATUSES = ("deadline", "overload", "peer_lost")
 """The failures that more time may avoid."""
 

@@ -71,6 +71,7 @@ class SloCounter:
         """By release and SLO. Those that have last counted a request come last."""
         self._uncounted: dict[DeviceRequest, BaselinesOnTime] = {}
         """Unfinished request -> how the baselines would have done."""
+        self._last_baselines = NEITHER_ON_TIME
         self._overdue: set[DeviceRequest] = set()
         """The unfinished requests that have been counted as misses."""
 
@@ -86,7 +87,7 @@ class SloCounter:
 
         # Only a site has a dashboard, so simulators need not spend time on the baselines.
         baselines = self._baselines.judge(request) if self._node.is_on_site else NEITHER_ON_TIME
-        self._uncounted[request] = baselines
+        self._uncounted[request] = self._last_baselines = baselines
 
     def count_overdue(self, at_s: float) -> None:
         """Count the unfinished requests whose deadline has passed."""
@@ -131,6 +132,16 @@ class SloCounter:
         """Count a request that the device has refused on arrival."""
         if not self._is_experiment(caller):
             self._count_refused(outcome.status, outcome.deadline_s)
+
+    def count_shed(self, outcome: Outcome) -> None:
+        """Count a request that was shed unread.
+
+        A baseline needs no event loop, so it is taken to do as it did for the last request.
+        """
+        node = self._node
+        baselines = self._last_baselines if outcome.status == "overload" else NEITHER_ON_TIME
+        slo_s = node.limits.deadline_s
+        self._count(outcome.status, outcome.deadline_s, node.release_number, slo_s, baselines)
 
     def count_frontend_refusal(self, status: Status) -> None:
         """Count a request that a frontend has refused, and so never reaches the device."""

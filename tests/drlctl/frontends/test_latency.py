@@ -137,6 +137,23 @@ def test_a_slow_upload_is_late_but_does_not_time_out(
     assert parameters["latency_s"] > 2 * LIMIT_S
 
 
+@pytest.mark.parametrize(
+    ("body", "status", "on_time"),
+    [(b"never parsed", 504, 0), (VALID_BODY | {"parameters": {"deadline_s": LIMIT_S}}, 200, 1)],
+    ids=["expired", "with a later deadline in its body"],
+)
+def test_an_expired_request_is_shed_unread(
+    place: str, node: NodeLoop, body: bytes | dict[str, object], status: int, on_time: int
+) -> None:
+    data = body if isinstance(body, bytes) else json.dumps(body).encode()
+    with (
+        expect_counts(node, on_time=on_time, missed=1 - on_time),
+        contextlib.closing(http.client.HTTPConnection(place, timeout=LIMIT_S)) as connection,
+    ):
+        connection.request("POST", f"{NUMBERS_PATH}?deadline_s=0.000001", data)
+        assert connection.getresponse().status == status
+
+
 def test_a_client_that_hangs_up_during_its_upload_is_a_miss(place: str, node: NodeLoop) -> None:
     with (
         expect_counts(node, missed=1),

@@ -7,8 +7,10 @@ from msgspec.structs import replace
 
 from drlctl.runtime.core.device.lag_guard import LagGuard, is_long_lag
 from drlctl.runtime.core.device.machine import DeviceMachine
-from drlctl.runtime.core.events import Instruction, Tick
-from drlctl.runtime.messages import Cancel, Outcome
+from drlctl.runtime.core.device.shedder import EXPIRED, TOO_BUSY
+from drlctl.runtime.core.events import Instruction, Shed, Tick
+from drlctl.runtime.core.request import Failed
+from drlctl.runtime.messages import Cancel, Outcome, Submit
 from tests.support.core.machines import make_device, received, runs, sent, submit
 
 DEADLINE_S = 0.2
@@ -60,7 +62,7 @@ def make_saturated_device() -> DeviceMachine:
     """A device without work, whose requests have waited for its loop from 1 s until 2 s."""
     device = make_device(upstream=False)
     for index in range(100):
-        device.dispatcher._lag_guard.admit(0.05, DEADLINE_S, 1 + index / 100)
+        device.dispatcher.lag_guard.admit(0.05, DEADLINE_S, 1 + index / 100)
     return device
 
 
@@ -79,6 +81,40 @@ def test_a_shed_request_with_an_slo_is_served_when_the_loop_has_time() -> None:
 
     assert device.next_tick_at_s <= 4.0
     assert runs(device.handle(Tick(at_s=4.0)))
+
+
+@pytest.mark.parametrize(
+    ("grace_s", "lag_s", "has_room", "failed"),
+    [
+        (0, 0.05, True, TOO_BUSY),
+        (0, 0.0, True, None),
+        (30, 0.05, True, None),
+        (30, 0.05, False, TOO_BUSY),
+        (30, 0.0, False, None),
+        (30, 31.0, True, EXPIRED),
+    ],
+)
+def test_only_a_request_that_cannot_wait_is_shed_unread(
+    grace_s: float, lag_s: float, *, has_room: bool, failed: Failed | None
+) -> None:
+    asked = Submit(request_id=1, model="m", deadline_s=DEADLINE_S, grace_s=grace_s, waited_s=lag_s)
+    shedder = make_saturated_device().shedder
+    assert shedder.find_failure(asked, lag_s, 2.0, has_room=has_room) == failed
+
+
+def test_a_request_that_is_shed_unread_counts_like_one_that_was_read() -> None:
+    read, unread = make_saturated_device(), make_saturated_device()
+    event = replace(submit(1, 2.0, deadline_s=DEADLINE_S), lag_s=0.05)
+    assert isinstance(event.message, Submit)
+    shed = Shed(peer=event.peer, submit=event.message, lag_s=0.05, at_s=2.0)
+
+    (expected,) = sent(read.handle(event), "down")
+    (outcome,) = sent(unread.handle(shed), "down")
+    assert isinstance(outcome, Outcome)
+    assert isinstance(expected, Outcome)
+    assert (outcome.status, outcome.message) == (expected.status, expected.message)
+    for key in ("slo_missed", "waited_for_cpu", "refused_wait"):
+        assert unread.node.counters[key] == read.node.counters[key] == 1
 
 
 def test_a_lag_is_long_beyond_a_tenth_of_the_deadline_and_10_ms() -> None:
