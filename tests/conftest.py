@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import functools
 import gc
+import logging
 import os
 import re
 import signal
@@ -166,6 +167,13 @@ def pytest_runtest_setup(item: pytest.Item) -> None:
     """Measure the steal time during each attempt at a live test."""
     if item.get_closest_marker("live"):
         item.stash[STEAL] = StealMeter()
+
+
+@pytest.fixture(autouse=True)
+def _logging_stays_on() -> Generator[None]:
+    """Benchmarks and the scorecard turn it off for their whole process."""
+    yield
+    logging.disable(logging.NOTSET)
 
 
 @pytest.fixture(scope="session", autouse=True)
