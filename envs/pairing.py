@@ -72,7 +72,7 @@ def pair(scenario: Scenario, profile: Profile) -> ProfiledScenario:
 
 
 def adopt_image_codecs(scenario: Scenario, evidence: dict[str, Evidence] | None) -> Scenario:
-    """The scenario with the codecs that a model's build chose, in place of the default ones.
+    """The scenario with the codecs that a model's build has tested, in place of the default ones.
 
     The profiles of a model without evidence for FINE_WEBP have the default ones, so these stay.
     """

@@ -220,7 +220,7 @@ class Scenario(Config, kw_only=True):
     """Codecs that a decision may choose for the links, if lossless or allowed by `[lossy]`.
 
     Images can be avif, jpeg or webp with a quality of 1 to 100, and `webp30/2` also halves both
-    sides. The default gives way to webp75 and webp30 if `models add` chose them for the model.
+    sides. The default gives way to jpeg90, jpeg75, webp75 and webp30 if `models add` tested them.
     Otherwise, a site replaces it by jpeg75 and webp30.
     The frames of a video also have `camera`, unless you give a list without it.
     """

@@ -254,7 +254,7 @@ def find_techniques(model: JudgedModel, decision: Decision) -> dict[str, str]:
 def select_image_codecs(evidence: dict[str, Evidence] | None) -> tuple[str, ...]:
     """The codecs for images that a model's policy has by default, the smallest last.
 
-    Every model has FINE_JPEG and COARSE_WEBP, and the others if its build has kept their evidence.
+    Every model has FINE_JPEG and COARSE_WEBP, and the others if its build has tested them.
     """
     usable = {FINE_JPEG, COARSE_WEBP, *(evidence or ())}
     return tuple(codec for codec in IMAGE_CODECS if codec in usable)

@@ -46,7 +46,6 @@ from drlctl.runtime.inference.engine import Engine
 from drlctl.runtime.inference.quality import KINDS, make_prediction_kind
 from drlctl.runtime.media.images import ImageFiles
 from drlctl.runtime.messages import Decision
-from drlctl.runtime.models.building.fine_codec import is_webp_better
 from drlctl.runtime.transport.codecs import is_for_images, is_for_video
 from drlctl.runtime.transport.codecs.payload import pack, unpack
 from drlctl.runtime.transport.codecs.video import QUANTISERS
@@ -182,8 +181,6 @@ def collect_evidence(
     if FINE_WEBP not in evidence:
         return evidence
 
-    if not is_webp_better(manifest, evidence, graded[0].example.inputs(0)):
-        del evidence[FINE_WEBP]
     combinations = (
         replace(manifest.decide_whole(variant), codec=codec)
         for variant in manifest.variants

@@ -2,27 +2,20 @@
 
 from __future__ import annotations
 
-from types import SimpleNamespace
-from typing import Any
-
-import numpy as np
-import pytest
-
 from drlctl.envs.lossy import DEFAULT_CODECS
 from drlctl.envs.pairing import adopt_image_codecs
 from drlctl.envs.scenario import load_scenario
 from drlctl.runtime.artifacts.losses import Evidence, select_image_codecs
-from drlctl.runtime.models.building.fine_codec import is_webp_better
 from drlctl.runtime.models.building.ladder import find_useless_rungs
 
 
-def measured(agreement: float, time: float = 1.0, sent: float = 1.0, num: int = 400) -> Evidence:
+def measured(agreement: float, time: float = 1.0, num: int = 400) -> Evidence:
     return Evidence(
         techniques=(),
         num_examples=num,
         num_changed=round(num * (1 - agreement)),
         saved_time=1 - time,
-        saved_traffic=1 - sent,
+        saved_traffic=0.0,
     )
 
 
@@ -70,26 +63,7 @@ def test_a_rung_that_degradation_cannot_use_replaces_none() -> None:
     assert list(find_dropped(variants)) == ["int8-64"]
 
 
-@pytest.mark.parametrize(
-    ("webp", "full_s", "is_better"),
-    [
-        (measured(0.8, sent=0.4), 1e3, True),
-        (measured(0.74, sent=0.4), 1e3, True),
-        (measured(0.65, sent=0.4), 1e3, False),
-        (measured(0.8, sent=0.7), 1e3, False),
-        (measured(0.8, sent=0.4), 1e-9, False),
-    ],
-    ids=["better", "within the noise", "worse", "larger", "slow for this model"],
-)
-def test_a_model_gets_webp_only_where_it_pays(
-    webp: Evidence, full_s: float, *, is_better: bool
-) -> None:
-    manifest: Any = SimpleNamespace(full_reference_s=full_s)
-    evidence = {"jpeg75": measured(0.75, sent=0.6), "webp75": webp}
-    assert is_webp_better(manifest, evidence, [np.zeros((1, 3, 16, 16), np.uint8)]) == is_better
-
-
-def test_a_model_has_the_codecs_that_its_build_has_kept() -> None:
+def test_a_model_has_the_codecs_that_its_build_has_tested() -> None:
     older = {"jpeg75": measured(0.75), "webp30": measured(0.6)}
     assert select_image_codecs(older) == select_image_codecs(None) == ("jpeg75", "webp30")
     newer = older | {"webp75": measured(0.8), "jpeg90": measured(0.9), "int8": measured(0.9)}
