@@ -36,6 +36,8 @@ from drlctl.runtime.transport.tcp_model import PACKET_BYTES
 
 NUM_CLASSES = 1000
 NUM_EXAMPLES = 500
+MAX_CHANGED = 2 * NUM_EXAMPLES // 3
+"""A build has kept each option, so a site may use it even if it agrees less on other images."""
 SPLITS = ("validation", "test")
 PIXELS = TensorSpec(shape=(1, 3, 224, 224), dtype="uint8")
 DISAGREEING, AGREEING = (pack([row[None]]) for row in np.eye(2, NUM_CLASSES, dtype=np.float32))
@@ -72,7 +74,7 @@ def build_manifest(ladder: Ladder) -> Manifest:
         option.name: Evidence(
             techniques=(option.name,),
             num_examples=NUM_EXAMPLES,
-            num_changed=round(NUM_EXAMPLES * (1 - option.agreement)),
+            num_changed=min(round(NUM_EXAMPLES * (1 - option.agreement)), MAX_CHANGED),
             saved_time=0.0,
             saved_traffic=0.0,
         )
