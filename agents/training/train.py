@@ -192,8 +192,7 @@ def train(
     torch.set_num_threads(1)
     timesteps = timesteps or choose_training_steps(scenario)
     config = config or build_config(algo, scenario.training.settings, fine_tune=fine_tune)
-    decisions = decisions or (_read_decisions(out_dir) if resume else None)
-    decisions = decisions or build_action_set_costs(scenario, profile).decisions
+    decisions = decisions or _choose_decisions(scenario, profile, out_dir, resume=resume)
     num_envs = num_envs or _choose_num_envs(scenario, timesteps)
     num_evaluations = num_evaluations or scenario.scale_episodes(NUM_EVALUATIONS)
     num_held_out = num_held_out or _count_held_out(scenario, timesteps // num_evaluations)
@@ -269,6 +268,14 @@ def train(
         curve=tuple(eval_callback.curve),
         seconds=eval_callback.seconds,
     )
+
+
+def _choose_decisions(
+    scenario: Scenario, profile: Profile, out_dir: Path, *, resume: bool
+) -> tuple[Decision, ...]:
+    """The candidates of the run that is resumed, or else the scenario's action set."""
+    earlier = _read_decisions(out_dir) if resume else None
+    return earlier or build_action_set_costs(scenario, profile).decisions
 
 
 def _read_decisions(out_dir: Path) -> tuple[Decision, ...] | None:

@@ -14,6 +14,7 @@ import argparse
 import contextlib
 import os
 import tempfile
+from collections.abc import Callable, Iterator
 from functools import partial
 from pathlib import Path
 
@@ -21,7 +22,7 @@ from benchmarks.network.namespaces import become_device
 from benchmarks.performance.forms.cases import find_inputs
 from benchmarks.performance.gaps.commands import list_command_gaps
 from benchmarks.performance.gaps.learning import list_aggregation_gaps, list_environment_gaps
-from benchmarks.performance.gaps.meter import run
+from benchmarks.performance.gaps.meter import Gap, run
 from benchmarks.performance.gaps.serving import (
     list_camera_gaps,
     list_neighbour_gaps,
@@ -43,7 +44,7 @@ def main() -> None:
 
     become_device()  # so that the sites meet no other
     run("ip", "link", "set", "lo", "up")
-    groups = {
+    groups: dict[str, Callable[[], Iterator[Gap]]] = {
         "requests": partial(list_request_gaps, photos, sounds),
         "cameras": partial(list_camera_gaps, given.yolox, given.clip),
         "neighbours": list_neighbour_gaps,

@@ -311,16 +311,14 @@ class RequestFlow:
             signal = yield  # until an attempt ends, the backup is due, or the timer fires
 
             is_at_risk = False
-            if isinstance(signal, Attempt):
-                result = self._validate(request, signal)
-                if _is_final(request, signal):
-                    return result
-                if isinstance(result, Response):
-                    self._keep_best(request, signal)
-                else:
-                    failure, is_at_risk = result, True
-            else:
+            if not isinstance(signal, Attempt):
                 is_at_risk = self._wake(request, first, signal)
+            elif _is_final(request, signal, result := self._validate(request, signal)):
+                return result
+            elif isinstance(result, Response):
+                self._keep_best(request, signal)
+            else:
+                failure, is_at_risk = result, True
 
             options = self._list_failovers(request, first, num_earlier) if is_at_risk else []
             may_respond = self._go_on(request, options, is_at_risk=is_at_risk)
@@ -512,10 +510,10 @@ def _split_off_cascade(attempt: Attempt) -> Plan | None:
     return plan
 
 
-def _is_final(request: DeviceRequest, attempt: Attempt) -> bool:
+def _is_final(request: DeviceRequest, attempt: Attempt, result: Response | Failed) -> bool:
     """Return whether no other attempt can do better than this one, which has ended."""
-    if isinstance(attempt.end, Failed):
-        return _is_rejected_input(attempt.end)
+    if isinstance(result, Failed):
+        return _is_rejected_input(result)
     return request.kept is None and not attempt.plan.losses
 
 
