@@ -138,6 +138,20 @@ _TASKS = (
         measurements=JOB_MEASUREMENTS,
         taus=(2, 5, 10, 20, 50),
     ),
+    Task(
+        name="BlockedUplink",
+        version=0,
+        scenario="blocked-uplink",
+        decisions=("fp32 x2 d7-e7", "fp32 x2 d0-e7"),
+        reference_cost=0.9483,
+        measurements=(
+            "device_backlog",
+            "uplink_queue",
+            "edge_age",
+            "uplink_overdue",
+            "edge_reachable",
+        ),
+    ),
 )
 TASKS = {task.id: task for task in _TASKS}
 

@@ -36,6 +36,8 @@ from drlctl.runtime.host.software import SOFTWARE_VERSION
 from drlctl.workflows.spread import Part, spread
 from drlctl.workflows.tasks import TaskBaselines, score_baselines
 
+NEEDS_MEMORY = "drlctl/BlockedUplink-v0"
+"""The task that blocked_uplink.py measures, because its agents need a stack of frames."""
 NUM_ENVS = 64
 GAMMA = 0.9
 ALGORITHMS: dict[str, Callable[..., BaseAlgorithm]] = {
@@ -236,7 +238,8 @@ def main() -> None:
     parser = argparse.ArgumentParser(
         description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
     )
-    parser.add_argument("tasks", nargs="*", default=list(TASKS), help=", ".join(TASKS))
+    by_default = [task_id for task_id in TASKS if task_id != NEEDS_MEMORY]
+    parser.add_argument("tasks", nargs="*", default=by_default, help=", ".join(TASKS))
     parser.add_argument("--algos", nargs="+", choices=ALGORITHMS, default=list(ALGORITHMS))
     parser.add_argument(
         "--seeds", type=int, default=5, help="number of trainings of each algorithm in each task"

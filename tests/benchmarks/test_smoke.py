@@ -259,6 +259,11 @@ def test_tasks(run: Run, monkeypatch: pytest.MonkeyPatch) -> None:
     assert Path("runs/tasks/curves.png").exists()
 
 
+def test_blocked_uplink(run: Run) -> None:
+    table = run("blocked_uplink --seeds 1 --steps 256", NUM_ENVS=16, NUM_FRAMES=2)
+    assert "| rule that knows the phase | 0.3" in table
+
+
 def test_goals(run: Run, tiny_scenarios: object, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("drlctl.agents.tuning.goal_prices.NUM_REQUESTS", 20)
     budgets = {"tiny": {"energy_joules": 0.05}}

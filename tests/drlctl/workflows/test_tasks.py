@@ -29,12 +29,14 @@ from drlctl.workflows.tasks import score_baselines
 pytestmark = pytest.mark.slow
 
 AGGREGATION = "drlctl/Aggregation-v0"
+BLOCKED = "drlctl/BlockedUplink-v0"
 FROZEN = {
     "drlctl/Placement-v0": ("c4f6bb9c6f0f", 0.602, 0.5128),
     "drlctl/EarlyExit-v0": ("eac72b12623b", 2.631, 0.363),
     "drlctl/PrivateSplit-v0": ("f449a66d4142", 2.042, 0.6089),
     "drlctl/ThinUplink-v0": ("ea1571ce023a", 2.77, 0.5833),
     AGGREGATION: ("3a64eee14c81", 5.023, 0.6991),
+    BLOCKED: ("33c7e1cf5889", 1.051, 0.358),
 }
 """Task -> the digest of its definition, and the cost and mean absolute observation of a random
 agent.
@@ -75,7 +77,8 @@ def test_a_task_is_frozen(task_id: str) -> None:
 def test_greedy_and_every_constant_action_are_well_behind_the_reference(task_id: str) -> None:
     reference, greedy, constant = (costs.mean() for costs in score_baselines(task_id))
     assert reference == pytest.approx(TASKS[task_id].reference_cost, rel=0.01)
-    assert min(greedy, constant) >= (1.05 if task_id == AGGREGATION else 1.10) * reference
+    if task_id != BLOCKED:  # there, the reference is not the policy to beat
+        assert min(greedy, constant) >= (1.05 if task_id == AGGREGATION else 1.10) * reference
 
 
 @pytest.mark.long
