@@ -16,7 +16,6 @@ import json
 import os
 import re
 import signal
-import socket
 import subprocess
 import sys
 import tempfile
@@ -34,6 +33,7 @@ import onnx
 
 import drlctl
 from benchmarks.tables import Recorder
+from drlctl.operate.local_site import find_free_port
 
 SLO_S = 0.05
 START_S = 180.0
@@ -80,8 +80,7 @@ def write_model(path: Path, traffic: Traffic) -> None:
 
 
 def find_free_place() -> str:
-    with socket.create_server(("127.0.0.1", 0)) as probe:
-        return f"127.0.0.1:{probe.getsockname()[1]}"
+    return f"127.0.0.1:{find_free_port()}"
 
 
 @contextmanager
