@@ -23,6 +23,7 @@ from drlctl.runtime.artifacts.manifest import Manifest, VariantInput
 from drlctl.runtime.artifacts.reading import BINARY_TO_PAIR, CLASS, PROBABILITIES, Reading
 from drlctl.runtime.errors import InvalidModel
 from drlctl.runtime.inference.deviation import Tensors
+from drlctl.runtime.inference.own_inputs import OwnInputs
 from drlctl.runtime.models.building.features import (
     append_pooling,
     find_features,
@@ -36,7 +37,12 @@ from drlctl.runtime.models.building.ridge_head import (
     fit_head,
 )
 from drlctl.runtime.models.graph.basics import append_node, drop_unused
-from drlctl.runtime.models.graph.onnx_file import read_graph, replace_maps, simplified
+from drlctl.runtime.models.graph.onnx_file import (
+    read_graph,
+    record_shapes,
+    replace_maps,
+    simplified,
+)
 from drlctl.runtime.models.graph.staged_graph import StagedGraph
 from drlctl.runtime.models.spec.zoo import OtherModel
 
@@ -153,7 +159,11 @@ class HeadFitter:
         del model.graph.output[:]
         model.graph.output.append(scores)
         drop_unused(model.graph)
-        return Student(model, preprocessing, note)
+
+        # Operators without shapes would not count in its FLOPs.
+        own = OwnInputs(preprocessing)
+        example = own.convert([own.resize(first.inputs(0)[0])])
+        return Student(record_shapes(model, example), preprocessing, note)
 
     @cached_property
     def _target(self) -> np.ndarray:

@@ -126,6 +126,7 @@ def test_a_student_learns_the_classes_and_goes_with_the_samples(tmp_path: Path) 
     engine = add(teacher, samples=samples, student=write_student(tmp_path))
     assert measure_agreement(engine, "student", tmp_path / "new") > 0.8
     assert (engine.manifest.evidence or {})["student"].num_examples == 60
+    assert engine.manifest.variants["student"].flops > 3 * 8 * 8 + 2 * 3 * 5, "all layers count"
 
     assert "student" in add(teacher).manifest.variants, "the option is remembered"
     assert list(add(teacher, samples=NO_SAMPLES).manifest.variants) == ["fp32"]
