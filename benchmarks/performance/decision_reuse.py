@@ -1,4 +1,4 @@
-"""How often a device reuses a decision, and how often its network would have decided otherwise.
+"""The share of reused decisions, and of those that the network would have made otherwise.
 
     python -m benchmarks.performance.decision_reuse --first 300000 --count 20
 

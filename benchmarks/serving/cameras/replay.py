@@ -1,4 +1,4 @@
-"""What simulated cameras need of a recording: real bytes, real detections and real motion."""
+"""A recording's real bytes, detections and motion, for simulated cameras."""
 
 from __future__ import annotations
 
