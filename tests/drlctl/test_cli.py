@@ -186,7 +186,7 @@ def test_exit_codes(what: str, tmp_path: Path, bundle_path: Path, run_here: RunH
             ("up", "celular"),
             (
                 "unknown model or scenario 'celular'; did you mean 'cellular'? There is"
-                " aggregation, calm, camera, "
+                " aggregation, blocked-uplink, calm, "
             ),
         ),
         (

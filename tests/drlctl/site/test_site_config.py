@@ -161,7 +161,7 @@ def release_fitted(site: Path, model_dir: Path) -> None:
 def test_a_shipped_scenario_reaches_the_nodes_and_prints_as_the_same_scenario(
     name: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setenv("DRLCTL_ALLOW", str(SCENARIO_DIR.resolve() / "camera-link.jsonl"))
+    monkeypatch.setenv("DRLCTL_ALLOW", ",".join(map(str, SCENARIO_DIR.resolve().glob("*.jsonl"))))
     scenario = load_scenario(name)
     text = change_site_config("", scenario, [])
     (tmp_path / "site.toml").write_text(text)

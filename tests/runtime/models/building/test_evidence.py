@@ -141,10 +141,10 @@ def test_only_measured_choices_are_offered(tmp_path: Path) -> None:
     manifest = add_classifier(
         tmp_path, [draw_noise(seed, lamp) for seed in range(10) for lamp in (RED, BLUE, None)]
     ).manifest
-    codecs = 'codecs=["jpeg75", "webp30/2", "fp16"]'
+    codecs = 'codecs=["webp75", "webp30/2", "fp16"]'
     for setting in (DEGRADE, 'lossy.always=["all"]'):
         offered = list_choices(tmp_path, setting, codecs)
-        assert {"int8", "jpeg75", "fp16-codec", "int8, jpeg75"} <= offered <= set(manifest.evidence)
+        assert {"int8", "webp75", "fp16-codec", "int8, webp75"} <= offered <= set(manifest.evidence)
     assert not {"webp30/2", "int8, fp16-codec"} & set(manifest.evidence)
 
 
