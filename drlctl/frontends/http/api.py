@@ -55,6 +55,7 @@ from drlctl.frontends.inference_protocol import (
 from drlctl.http_server.connection import MAX_CONNECTIONS, HttpConnection, HttpRequest, HttpResponse
 from drlctl.monitoring.http_status import make_api_error
 from drlctl.runtime.artifacts.manifest import Manifest
+from drlctl.runtime.core.device.lag_guard import MIN_TARGET_S
 from drlctl.runtime.core.request import Failed
 from drlctl.runtime.errors import (
     DrlctlError,
@@ -322,18 +323,21 @@ def _shed_unread(
 ) -> HttpResponse | None:
     """The refusal of a request that the device sheds whatever its body is; else None."""
     options = _read_query(request.query, path["name"])
-    if has_room and not options.get("deadline_s"):
+    hard_s = options.get("deadline_s")
+    now_s = time.perf_counter()
+    waited_s = now_s - request.began_at_s
+    is_fresh = waited_s < min(MIN_TARGET_S, hard_s or MIN_TARGET_S)
+    if is_fresh or (has_room and not hard_s):
         return None
 
     model = _find_model(device, path)
     deadline_s, grace_s = choose_deadline_s(options, model)
-    now_s = time.perf_counter()
     submit = Submit(
         request_id=0,
         model=model.manifest.model,
         deadline_s=deadline_s,
         grace_s=grace_s,
-        waited_s=now_s - request.began_at_s,
+        waited_s=waited_s,
         tenant=options.get("tenant", "")[:MAX_NAME_CHARS],
     )
     lag_s = request.connection.measure_lag_s(request)

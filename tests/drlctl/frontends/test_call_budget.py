@@ -36,7 +36,7 @@ HEAD = (
 The device seems thousands of times slower than this host, and expects the same of decoding an
 image, so a backup may seem to take 30 s.
 """
-MAX_CALLS = 800
+MAX_CALLS = 900
 """A loose alarm for accidental work. Judge speed by CPU time, and inline nothing to save calls."""
 RATE_PER_S = 4
 NUM_REQUESTS = 120
