@@ -3,8 +3,8 @@
     python -m benchmarks.performance.decision_reuse --first 300000 --count 20
 
 SIMULATED on generated sites, with drlctl's real state machines and the pretrained policy. The
-network also decides each request whose decision is reused. Generated sites are busy, so each is
-also played with a quarter of its load.
+network also decides each request whose decision is reused, from a tested range of observations or
+from a precedent. Generated sites are busy, so each is also played with a quarter of its load.
 """
 
 from __future__ import annotations
@@ -19,7 +19,11 @@ from unittest.mock import patch
 from benchmarks.serving.sites.generator import draw_site
 from benchmarks.serving.sites.nodes import play_drlctl
 from benchmarks.tables import Recorder, Share
+from drlctl.policy.device_policy import RunningPolicy
 from drlctl.policy.stable_decisions import StableDecisions
+from drlctl.runtime.core.device.precedents import Precedents
+from drlctl.runtime.core.device.request import DeviceRequest
+from drlctl.runtime.core.request import Attempt
 from drlctl.runtime.messages import Decision, Observation
 
 LOAD_SHARES = {"as generated": 1.0, "a quarter": 0.25}
@@ -27,20 +31,36 @@ LOAD_SHARES = {"as generated": 1.0, "a quarter": 0.25}
 
 @contextmanager
 def audit_reuse() -> Iterator[Counter[str]]:
-    """Count the decisions during the block: `all`, `reused`, and of those the `different` ones."""
+    """Count the decisions during the block: `all`, and those from a `range` or a `precedent`.
+
+    Of the reused ones, it also counts those that differ, such as `range, different`.
+    """
     counts = Counter[str]()
-    decide = StableDecisions.decide
+    decide, follow = StableDecisions.decide, Precedents.follow
 
     def decide_twice(stable: StableDecisions, observation: Observation) -> Decision:
         with patch.object(stable.network, "decide", wraps=stable.network.decide) as asked:
             decision = decide(stable, observation)
         counts["all"] += 1
         if not asked.called:
-            counts["reused"] += 1
-            counts["different"] += stable.network.decide(observation) != decision
+            counts["range"] += 1
+            counts["range, different"] += stable.network.decide(observation) != decision
         return decision
 
-    with patch.object(StableDecisions, "decide", decide_twice):
+    def follow_and_decide(known: Precedents, request: DeviceRequest, at_s: float) -> Attempt | None:
+        attempt = follow(known, request, at_s)
+        if attempt is not None:
+            _, observation = known._observer.observe(request, at_s)
+            assert isinstance(request.policy, RunningPolicy)
+            decision = request.policy._network.network.decide(observation)
+            counts.update(("all", "precedent"))
+            counts["precedent, different"] += decision != attempt.plan.decision
+        return attempt
+
+    with (
+        patch.object(StableDecisions, "decide", decide_twice),
+        patch.object(Precedents, "follow", follow_and_decide),
+    ):
         yield counts
 
 
@@ -56,7 +76,7 @@ def main() -> None:
     table = Recorder().start_table(
         "decision-reuse",
         f"SIMULATED decisions of the pretrained policy on {given.count} generated sites",
-        {"load": "", "reused": "", "the network would have decided otherwise": ""},
+        {"load": "", "source": "", "reused": "", "the network would have decided otherwise": ""},
     )
     for name, share in LOAD_SHARES.items():
         with audit_reuse() as counts:
@@ -65,8 +85,9 @@ def main() -> None:
                 duration_s = max(site.duration_s, given.seconds)
                 play_drlctl(site._replace(rates_per_s=rates_per_s, duration_s=duration_s), seed=1)
 
-        num_reused = counts["reused"]
-        table.add(name, Share(num_reused, counts["all"]), Share(counts["different"], num_reused))
+        for source in ("range", "precedent"):
+            different = Share(counts[f"{source}, different"], counts[source])
+            table.add(name, source, Share(counts[source], counts["all"]), different)
 
 
 if __name__ == "__main__":

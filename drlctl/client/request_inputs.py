@@ -516,6 +516,9 @@ def _convert_dtype(tensor: np.ndarray, own: TensorType, *, may_be_pixels: bool) 
     normalisation.
     """
     wanted = np.dtype(str if own.dtype == TEXT else own.dtype)
+    if tensor.dtype == wanted:
+        return tensor.copy()
+
     is_whole = tensor.dtype.kind in "iu"
     if wanted.kind == "f" and (tensor.dtype.kind == "f" or (is_whole and not may_be_pixels)):
         try:

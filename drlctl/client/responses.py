@@ -239,6 +239,7 @@ def read_response(
     has_objects: WantsObjects = False,
     has_map: bool = False,
     omitted: OmittedOutputs = (),
+    with_findings: bool = True,
 ) -> InferenceResponse:
     """Make the response from a device's reply.
 
@@ -252,6 +253,7 @@ def read_response(
             "all", their boxes are not clipped to the image.
         has_map: Whether the request has asked for a segmenter's class map.
         omitted: The indices of the outputs that the request has not asked for.
+        with_findings: Whether to list the classes and objects, which takes time.
 
     Raises:
         RequestFailed: The request has failed.
@@ -259,7 +261,8 @@ def read_response(
     """
     is_answered = outcome.status in ANSWERED
     has_outputs = is_answered and bool(outputs)
-    has_boxes = has_outputs and bool(manifest.reading.boxes)
+    has_findings = has_outputs and with_findings
+    has_boxes = has_findings and bool(manifest.reading.boxes)
     try:
         tensors = {} if has_objects else _name_outputs(outputs, manifest, omitted)
         placement = sent.image_size and _place_image(manifest.frame, *sent.image_size)
@@ -278,7 +281,7 @@ def read_response(
         response = InferenceResponse(
             prediction=None if outcome.prediction is None else manifest.classes[outcome.prediction],
             confidence=outcome.confidence,
-            classes=_list_most_likely(outputs, manifest, outcome) if has_outputs else (),
+            classes=_list_most_likely(outputs, manifest, outcome) if has_findings else (),
             objects=_read_objects(outputs, manifest, sent, has_objects) if has_boxes else (),
             tensors=tensors,
             placement=placement,

@@ -174,8 +174,8 @@ class PreparedRequest(msgspec.Struct, frozen=True):
         """The same request, but the device does not send the model's outputs back."""
         return replace(self, submit=replace(self.submit, with_output=False))
 
-    def read(self, reply: Reply) -> InferenceResponse:
-        """The response in the device's reply. Raises as `read_response`."""
+    def read(self, reply: Reply, *, with_findings: bool = True) -> InferenceResponse:
+        """The response in the device's reply. The option and the errors are `read_response`'s."""
         manifest, omitted = self.model.manifest, self.submit.omitted
         read = partial(
             read_response,
@@ -183,6 +183,7 @@ class PreparedRequest(msgspec.Struct, frozen=True):
             has_objects=self.submit.wants_objects,
             has_map=self.submit.wants_map,
             omitted=omitted,
+            with_findings=with_findings,
         )
         if self.input.items:
             return read_list_response(read, reply, manifest, self.input, omitted)

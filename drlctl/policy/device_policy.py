@@ -86,6 +86,7 @@ class RunningPolicy:
         self.shown_digest = policy.shown_digest
         pinned = named_policy.pinned if isinstance(named_policy, NamedPolicy) else None
         self.decisions = (pinned,) if pinned else policy.bundle.manifest.cost_model.decisions
+        self.is_stateless = named_policy is None
         self.fallback = DriftWatch(policy.bundle.manifest.cost_model, max_drift)
         self._policy = policy
         self._max_drift = max_drift

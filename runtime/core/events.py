@@ -52,6 +52,17 @@ class Received(msgspec.Struct, frozen=True, kw_only=True):
     """The time for which a request has waited for the event loop; None if that is unknown."""
     is_from_neighbour: bool = False
     """Whether it has come to the port at which a device lends its spare capacity."""
+    may_wait: bool = False
+    """Whether it is a request whose job need not start before the next event.
+
+    Its process then takes the other requests at hand, and passes on Drained after the last.
+    """
+
+
+class Drained(msgspec.Struct, frozen=True, kw_only=True):
+    """No further request is at hand. The jobs of those that came together can form a batch."""
+
+    at_s: float
 
 
 class Revoked(msgspec.Struct, frozen=True, kw_only=True):
@@ -290,6 +301,7 @@ class Tick(msgspec.Struct, frozen=True, kw_only=True):
 
 Event = (
     Received
+    | Drained
     | Revoked
     | NeighboursNamed
     | FrontendFull

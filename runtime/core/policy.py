@@ -155,6 +155,8 @@ class DevicePolicy(Protocol):
 
     A baseline without failover, such as `edge-only`, has only its one pinned decision.
     """
+    is_stateless: bool
+    """Whether its decisions depend only on their observations, so it need not see each request."""
 
     def keep_to(
         self, manifest: Manifest, allowance: Allowance, rates: EscalationRates = ()

@@ -17,6 +17,7 @@ from drlctl.runtime.core.clients import NUM_NUMBERS
 from drlctl.runtime.core.events import (
     Coded,
     Decode,
+    Drained,
     Event,
     Inspected,
     Instruction,
@@ -88,9 +89,11 @@ class ServerMachine:
             if at_s >= pipeline.next_timeout_at_s:
                 for request, failed in pipeline.take_expired(at_s):
                     self._reply(request, failed, at_s)
-            self._on_event(event)
+            if not isinstance(event, Drained):  # that one only has the waiting jobs start
+                self._on_event(event)
             # First, so that receipts show the queue with the next job started.
-            pipeline.start_next(at_s)
+            if not (isinstance(event, Received) and event.may_wait):
+                pipeline.start_next(at_s)
             while pipeline.ended:
                 attempt = pipeline.ended.popleft()
                 assert attempt.end is not None, "cancelled attempts are not listed"

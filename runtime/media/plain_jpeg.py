@@ -10,6 +10,7 @@ format: ITU-T T.81, annex B.
 from __future__ import annotations
 
 import struct
+from functools import lru_cache
 
 from PIL import Image
 
@@ -17,26 +18,34 @@ _FRAMES = frozenset({0xFFC0, 0xFFC2})
 """Markers of baseline and of progressive images."""
 _TABLES = frozenset({0xFFC4, 0xFFDB, 0xFFDD, 0xFFE0, 0xFFFE})
 """Markers of Huffman and quantisation tables, restart intervals, JFIF and comments."""
-_SCAN = 0xFFDA
+_SCAN = b"\xff\xda"
 _MAX_SEGMENTS = 16
+_MAX_HEADER_BYTES = 2048
+"""The tables of a plain file take about 600 bytes."""
 _SEGMENT = struct.Struct(">HH")
 _FRAME = struct.Struct(">BHHB")
 
 
 def read_plain_size(data: bytes | memoryview) -> tuple[int, int] | None:
     """Width and height of a colour JPEG file without metadata; None for any other content."""
-    if data[:2] != b"\xff\xd8":
-        return None
+    header, scan, _ = bytes(data[:_MAX_HEADER_BYTES]).partition(_SCAN)
+    return _read_size(header) if scan and header.startswith(b"\xff\xd8") else None
+
+
+@lru_cache(maxsize=16)
+def _read_size(header: bytes) -> tuple[int, int] | None:
+    """`header` has the segments before the first scan, which a camera repeats in each file."""
     size = None
     offset = 2
     for _ in range(_MAX_SEGMENTS):
-        if offset + _SEGMENT.size + _FRAME.size > len(data):
-            break
-        marker, length = _SEGMENT.unpack_from(data, offset)
-        if marker == _SCAN:
+        if offset == len(header):
             return size
-        if marker in _FRAMES and size is None:
-            bits, height, width, channels = _FRAME.unpack_from(data, offset + _SEGMENT.size)
+        if offset + _SEGMENT.size > len(header):
+            break
+        marker, length = _SEGMENT.unpack_from(header, offset)
+        has_frame = marker in _FRAMES and offset + _SEGMENT.size + _FRAME.size <= len(header)
+        if has_frame and size is None:
+            bits, height, width, channels = _FRAME.unpack_from(header, offset + _SEGMENT.size)
             if (bits, channels) != (8, 3) or not width * height:
                 break
             size = width, height

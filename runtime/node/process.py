@@ -14,6 +14,9 @@ Tick is due. A step
        process and the threads in workers/
     3. sets the timer for the next Tick
 
+Requests that arrive together share a step, and their jobs start when the last has been handled.
+Each stage then runs with warm caches, and the jobs can form one batch.
+
 Every second or two, the Tick also carries what only the process knows, such as its memory and its
 traffic (`_do_chores`).
 """
@@ -75,7 +78,12 @@ from drlctl.runtime.transport.sockets import Context, Descriptor, Endpoint, Wake
 T = TypeVar("T")
 
 MAX_ROUNDS = 16
-"""Most messages that one step reads from each socket before HTTP gets its turn."""
+"""Most messages that one step reads from each socket before HTTP gets its turn, and vice versa."""
+CROWDED_LAG_S = 5e-4
+"""An HTTP request that has waited this long for the event loop probably has others behind it.
+
+Any other starts its job at once, which saves an iteration of the loop.
+"""
 CHORES_PERIOD_S = 0.9
 """The shortest time between two rounds of the periodic chores."""
 CHORES_SLACK_S = 0.3
@@ -193,6 +201,8 @@ class NodeLoop:
 
         Their ids are negative, unlike those of requests.
         """
+        self._num_held = 0
+        """The requests whose jobs wait for the event Drained."""
         self._engines_at_s = -math.inf
         self._links = EmulatedLinks(config)
         self._open(config, fallback, policies)
@@ -511,6 +521,7 @@ class NodeLoop:
             num_bytes=0,
             at_s=time.perf_counter(),
             lag_s=lag_s,
+            may_wait=lag_s is not None and lag_s > CROWDED_LAG_S,
         )
         self._step(event)
 
@@ -530,13 +541,19 @@ class NodeLoop:
     def _step(self, event: Event | None = None) -> None:
         """Handle the event, if any, and all else that is ready.
 
-        Then set the timer for the next step.
+        Then set the timer for the next step. A request that may wait leaves the rest to a step
+        that comes after the event loop's other ready tasks, which may have requests too.
         """
         if self._ended.done():
             return
         try:
             if event is not None:
                 self._handle(event)
+            if isinstance(event, events.Received) and 0 < self._num_held < MAX_ROUNDS:
+                if self._num_held == 1:
+                    self._loop.call_soon(self._step)
+                return
+
             readable = self._sockets.poller.check_used() if event is None else []
             due_s = self._drain(readable)
         # `run` raises it; the event loop would only log it.
@@ -551,9 +568,12 @@ class NodeLoop:
 
         Returns the time of the next step.
         """
-        for _ in range(MAX_ROUNDS):
+        for rounds_left in reversed(range(MAX_ROUNDS)):
             for endpoint in readable:
                 self._read(endpoint)
+            if self._num_held and rounds_left and (readable := self._sockets.poller.check_used()):
+                continue
+            self._release_held()
 
             at_s = time.perf_counter()
             due_s = self._tick_if_due(at_s)
@@ -567,6 +587,12 @@ class NodeLoop:
             if not readable:
                 return due_s
         return -math.inf
+
+    def _release_held(self) -> None:
+        """Let the state machine start the jobs of the requests that have arrived together."""
+        if self._num_held:
+            self._num_held = 0
+            self._handle(events.Drained(at_s=time.perf_counter()))
 
     def _is_done(self) -> bool:
         """Whether the process may end, after `stop`. The first call tells the downstream nodes."""
@@ -712,8 +738,10 @@ class NodeLoop:
 
     def _handle(self, event: Event) -> None:
         """Pass an event to the state machine, and perform the instructions that follow."""
-        if self._links.is_used and isinstance(event, events.Received):
-            self._links.note_message(event)
+        if isinstance(event, events.Received):
+            self._num_held += event.may_wait
+            if self._links.is_used:
+                self._links.note_message(event)
         for instruction in self.machine.handle(event):
             if not isinstance(instruction, events.Send):
                 self._perform(instruction)

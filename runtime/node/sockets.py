@@ -301,6 +301,7 @@ class NodeSockets:
                 peer=peer,
                 member=sender.name if sender else "",
                 lag_s=lag_s,
+                may_wait=isinstance(message, Submit | Work),
             )
 
         request_id = getattr(message, "request_id", None)

@@ -63,6 +63,8 @@ _LAST_DATA_FORMAT = struct.Struct("=52xI")
 """The same for `tcpi_last_data_recv`, in milliseconds."""
 _SO_TIMESTAMPNS, _TIMESTAMP_FORMAT = 35, struct.Struct("ll")
 """Linux's option for the wall-clock time of a packet's arrival, and its `struct timespec`."""
+_PEEK_NOW = 0x02 | 0x40
+"""Linux's flags MSG_PEEK and MSG_DONTWAIT. Windows lacks the second."""
 MAX_SPREAD_S = 0.5
 """The longest time between the first and the last unread packet that is believed."""
 
@@ -241,7 +243,7 @@ def _peek_age_s(fd: int) -> float | None:
 
     connection = socket.SocketType(socket.AF_INET, socket.SOCK_STREAM, 0, fd)
     try:
-        _, stamps, _, _ = connection.recvmsg(1, 64, socket.MSG_PEEK | socket.MSG_DONTWAIT)
+        _, stamps, _, _ = connection.recvmsg(1, 64, _PEEK_NOW)
     except OSError:  # there are no data
         return None
     finally:

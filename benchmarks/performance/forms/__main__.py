@@ -52,6 +52,7 @@ SITE_CONFIG = f"""name = "forms"
 model = "classifier"
 workload.deadline_s = 50.0
 topology.device.slowdown = {SLOWDOWN}
+topology.telemetry_period_s = 1.0  # as on a site of `drlctl init`
 """
 REPEATS = 3
 PATIENCE_S = 120.0

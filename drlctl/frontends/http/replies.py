@@ -60,8 +60,9 @@ class Replier:
 
     def _build(self, outcome: Outcome, outputs: Payload) -> HttpResponse:
         """The findings for a file, or the tensors that the JSON has asked for."""
+        reply = outcome, unpack(outputs).tensors
         try:
-            response = self.prepared.read((outcome, unpack(outputs).tensors))
+            response = self.prepared.read(reply, with_findings=self.asked is None)
         # Tensors may be NaN, as from the untouched model; perf_analyzer's random inputs cause that.
         except InputRefused as exc:
             response = exc.response

@@ -148,7 +148,9 @@ class Dispatcher:
     def submit(self, request: DeviceRequest, attempt: Attempt, at_s: float) -> None:
         """Start the attempt that follows a request's decision, queue it, or refuse it."""
         peer = self._node.peers.find(attempt.route)
-        estimate = self._pipeline.estimator.update(attempt, peer, at_s)
+        estimate = attempt.estimate
+        if not estimate.expected_at_s:  # the follower of a precedent has just been estimated
+            self._pipeline.estimator.update(attempt, peer, at_s)
         left_s = request.due_at_s - at_s
 
         if self._needs_no_credit(attempt, at_s):

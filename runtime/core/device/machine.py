@@ -34,6 +34,7 @@ from drlctl.runtime.core.device.ledger import Ledger
 from drlctl.runtime.core.device.lender import Lender
 from drlctl.runtime.core.device.observer import Observer
 from drlctl.runtime.core.device.outcomes import Outcomes, ReadPrediction, read_prediction
+from drlctl.runtime.core.device.precedents import Precedents
 from drlctl.runtime.core.device.request import DeviceRequest, Signal
 from drlctl.runtime.core.device.request_flow import RequestFlow
 from drlctl.runtime.core.device.routes import Routes
@@ -44,6 +45,7 @@ from drlctl.runtime.core.events import (
     Announced,
     Coded,
     ConnectionChanged,
+    Drained,
     Event,
     FrontendFull,
     Inspected,
@@ -116,6 +118,7 @@ class DeviceMachine:
         self.observer = Observer(
             node, self.dispatcher, routes, self.net, radio=radio, ledger=self.ledger
         )
+        self._precedents = Precedents(node, self.dispatcher, self.observer)
         self.thresholds = CascadeThresholds(node)
         self.decider = Decider(node, self._limiter, self.thresholds, fallback)
         self.outcomes = Outcomes(node, radio, self.ledger)
@@ -130,6 +133,7 @@ class DeviceMachine:
             node,
             self.intake,
             self.dispatcher,
+            self._precedents,
             self.observer,
             self.decider,
             failover,
@@ -185,13 +189,14 @@ class DeviceMachine:
             if at_s >= node.pipeline.next_timeout_at_s:
                 for expired, failed in node.pipeline.take_expired(at_s):
                     self._end(self.requests[expired.request_id], failed, at_s)
-            if not isinstance(event, Received) or event.source != "down":
-                self._on_event(event)
-            elif event.is_from_neighbour:
+            if isinstance(event, Received) and event.is_from_neighbour:
                 self._on_neighbour_message(event)
-            else:
+            elif isinstance(event, Received) and event.source == "down":
                 self._on_client_message(event)
-            self._settle(at_s)
+            elif not isinstance(event, Drained):  # that one only has the device settle
+                self._on_event(event)
+            if not (isinstance(event, Received) and event.may_wait):
+                self._settle(at_s)
         except Exception as exc:  # noqa: BLE001  # whatever a message causes, the node goes on
             node.on_fault(event, exc)
 
@@ -303,6 +308,7 @@ class DeviceMachine:
         self._used_at_s = at_s
         self.dispatcher.forget(request)
         self.net.note_end(request, at_s)
+        self._precedents.note_end(request, at_s)
         self._limiter.count(request)
         self.node.pipeline.finish(request, request.computed, at_s)
 

@@ -6,7 +6,7 @@ Trends are moving averages over the last requests.
 from __future__ import annotations
 
 import math
-from typing import Protocol
+from typing import Any, Protocol
 
 from msgspec.structs import replace
 
@@ -108,31 +108,20 @@ class Observer:
             route.edge.backlog_s,
             route.neighbours_load,
         )
-        num_others = len(node.pipeline.requests)
-        if request.request_id in node.pipeline.requests:
-            num_others -= 1
 
         frame_gap_s = trends.gap_s * request.video.stream.speed if request.video else 0.0
         peer = node.peers.find(address)
         offers = for_video = list_offers(request, peer, uplink, frame_gap_s, at_s)
         if peer is not None:
             offers += node.pipeline.estimator.sizes.compact.list_offers(request, peer.connection)
-        manifest = request.hosted.manifest
-        has_tensor = (manifest.images or request.payload.codec == PACKED) and not request.is_file
         return address, Observation(
-            request_id=request.request_id,
-            model=manifest.model,
-            at_s=max(0.0, at_s - request.caller.epoch_s),
-            deadline_s=max(0.0, request.due_at_s - at_s),
-            num_in_flight=num_others,
-            arrival_rate_per_s=self._arrivals_per_s,
+            **self._describe_demand(request, at_s),
+            model=request.hosted.manifest.model,
             nodes=(device, route.edge, route.cloud),
             links=(uplink, route.wan),
             neighbours_load=route.neighbours_load,
             radio_idle_s=self._radio.measure_idle_s(at_s),
             trends=trends,
-            file_bytes=request.input_bytes if request.is_file else 0,
-            tensor_bytes=request.input_bytes if has_tensor else 0,
             response_bytes=node.pipeline.estimator.sizes.estimate_response_bytes(request),
             max_similarity=request.max_similarity,
             job=job,
@@ -142,8 +131,6 @@ class Observer:
             routes=routes,
             num_other_devices=route.num_other_devices,
             prices=compute_prices(self._ledger.balance) if self._ledger.has_prices else NO_PRICES,
-            input_scale=request.scale,
-            waited_s=request.submit.waited_s + max(0.0, at_s - request.arrived_at_s),
             max_loss=max_loss,
             pressure=self._find_pressure(request, address),
             offers=offers,
@@ -152,6 +139,36 @@ class Observer:
             spare_s=0.0 if request.claim is None else self._net.find_spare_s(request, at_s),
             is_late=request.is_late,
         )
+
+    def repeat(self, earlier: Observation, request: DeviceRequest, at_s: float) -> Observation:
+        """A request's observation, with the machines and links as an earlier one has seen them."""
+        uplink, _ = earlier.links
+        _, edge, _ = earlier.nodes
+        trends = advance_trends(
+            self.trends,
+            self._find_gap_s(request),
+            uplink.rate_bytes_per_s,
+            edge.backlog_s,
+            earlier.neighbours_load,
+        )
+        return replace(earlier, trends=trends, **self._describe_demand(request, at_s))
+
+    def _describe_demand(self, request: DeviceRequest, at_s: float) -> dict[str, Any]:
+        """The fields of an observation that describe its request, and the others around it."""
+        in_flight = self._node.pipeline.requests
+        takes_images = request.hosted.manifest.images is not None
+        has_tensor = (takes_images or request.payload.codec == PACKED) and not request.is_file
+        return {
+            "request_id": request.request_id,
+            "at_s": max(0.0, at_s - request.caller.epoch_s),
+            "deadline_s": max(0.0, request.due_at_s - at_s),
+            "waited_s": request.submit.waited_s + max(0.0, at_s - request.arrived_at_s),
+            "file_bytes": request.input_bytes if request.is_file else 0,
+            "tensor_bytes": request.input_bytes if has_tensor else 0,
+            "input_scale": request.scale,
+            "num_in_flight": len(in_flight) - (request.request_id in in_flight),
+            "arrival_rate_per_s": self._arrivals_per_s,
+        }
 
     def _view_device(self, request: DeviceRequest, at_s: float) -> NodeView:
         """The device's own queue, as a request finds it."""

@@ -61,6 +61,8 @@ class DeviceRequest(Request, kw_only=True):
 
     observation: Observation | None = None
     """None if the request came with its client's decision."""
+    is_follower: bool = False
+    """Whether it has the decision of a precedent, and its view of the machines (precedents.py)."""
     reason: Reason = "no_policy"
     """`policy`, or why a heuristic decided in its place."""
     decided_by: DecidedBy = "nobody"

@@ -43,6 +43,7 @@ from drlctl.runtime.core.device.outcomes import (
     read_objects,
     read_prediction,
 )
+from drlctl.runtime.core.device.precedents import Precedents
 from drlctl.runtime.core.device.request import ON_DEVICE, DeviceRequest, Flow, Signal, TakenDecision
 from drlctl.runtime.core.device.safety_net import SafetyNet, find_last_delivery_s
 from drlctl.runtime.core.device.shedder import TOO_BUSY
@@ -84,6 +85,8 @@ class RequestFlow:
     """Knows the privacy limit of each request."""
     dispatcher: Dispatcher
     """Lets requests wait for credits, starts their attempts, and keeps their timers."""
+    precedents: Precedents
+    """Has the decisions that a calm device repeats."""
     observer: Observer
     """Builds the observation on which the policy decides."""
     decider: Decider
@@ -198,7 +201,7 @@ class RequestFlow:
     # ------------------------------------------------------------ the decision
 
     def _decide(self, request: DeviceRequest) -> Flow[Attempt]:
-        """Get a decision from the client or the policy, and return the attempt that follows it."""
+        """Get a decision from the client, a precedent or the policy, and return its attempt."""
         routes = self.observer.routes
         if request.is_late and request.step_decision is not None:
             # An episode has one step for each request, so its agent is not asked again.
@@ -213,6 +216,11 @@ class RequestFlow:
             if self._hold_for_credit(request):
                 yield  # until a machine has a credit, or the deadline or the backup is near
                 self.dispatcher.forget(request)
+
+            limit = self.intake.find_max_similarity(request.submit, with_budget=True)
+            request.max_similarity = limit
+            if (repeated := self.precedents.follow(request, self.now_s)) is not None:
+                return repeated
 
             route, observation = self._observe(request)
             if request.caller.decides:
@@ -245,8 +253,7 @@ class RequestFlow:
         return self.dispatcher.hold_undecided(request, self.now_s)
 
     def _observe(self, request: DeviceRequest) -> tuple[bytes | None, Observation]:
-        """Choose a route, and observe it under the current limits on privacy and losses."""
-        request.max_similarity = self.intake.find_max_similarity(request.submit, with_budget=True)
+        """Choose a route, and observe it under the current limit on losses."""
         max_loss = self.limiter.find_max_loss(request)
         route, observation = self.observer.observe(request, self.now_s, max_loss)
 

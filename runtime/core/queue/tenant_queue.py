@@ -370,6 +370,10 @@ class TenantQueue:
         if lead.key is None or self.num_waiting == 1:
             return [lead]
         waiting = [lead, *(item for item in self._fair.list_in_order() if item is not lead)]
+        if lead.capacity.is_cpu and not self._batching.max_hold_s:
+            # Idle cores share the jobs that have arrived together.
+            num_idle = max(1, self.pool.num_workers - len(self.pool.busy))
+            del waiting[math.ceil(len(waiting) / num_idle) :]
         end_of = partial(self._estimate_end_s, lead.capacity, at_s, BATCH_DEVIATIONS)
         batch = batcher.gather(waiting, self._batching.max_stretch_s, end_of)
 

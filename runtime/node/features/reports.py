@@ -77,6 +77,8 @@ REPORT_PERIOD_S, ROLLOUT_PERIOD_S = 2.0, 0.25
 
 Each report costs a device as much as a decision.
 """
+VERDICT_PERIOD_S = 1.0
+"""The reports that go early, because they are full, repeat the SLO verdicts for this long."""
 PINGS_PER_REPORT = 3
 """Pings per report on a device whose connection rests."""
 MAX_ORIGINS_BYTES = 32 * 1024
@@ -132,13 +134,13 @@ def take_records(
     records: list[Record], at_s: float
 ) -> tuple[tuple[Ended, ...], tuple[DecisionOrigin, ...]]:
     """Remove as many records as fit into a report, and return their requests and origins."""
+    taken = records[:MAX_ENDED]
+    while len(taken) > 1 and _count_origins_bytes(taken) > MAX_ORIGINS_BYTES:
+        del taken[len(taken) * 3 // 4 :]
+
     ended: list[Ended] = []
     origins: list[DecisionOrigin] = []
-    num_bytes = 0
-    for one in records[:MAX_ENDED]:
-        num_bytes += len(msgspec.msgpack.encode((one.origin, one.course)))
-        if ended and num_bytes > MAX_ORIGINS_BYTES:
-            break
+    for one in taken:
         short = summarise_outcome(one.request_id, one.outcome, is_decided_once=one.is_decided_once)
         slo_s = min(one.slo_s, MAX_AMOUNT)
         ended.append(replace(short, release=one.release, slo_s=slo_s, course=one.course))
@@ -147,6 +149,10 @@ def take_records(
 
     del records[: len(ended)]
     return tuple(ended), tuple(origins)
+
+
+def _count_origins_bytes(records: list[Record]) -> int:
+    return len(msgspec.msgpack.encode([(one.origin, one.course) for one in records]))
 
 
 class Outbox:
@@ -219,7 +225,9 @@ def summarise_outcome(request_id: int, outcome: Outcome, *, is_decided_once: boo
 
     # Some values come from clients and other nodes, so they may be outside the range that a
     # controller accepts.
-    amounts: Any = tuple([min(max(0.0, value), MAX_AMOUNT) for value in values])
+    amounts: Any = tuple(
+        [0.0 if not value > 0 else value if value < MAX_AMOUNT else MAX_AMOUNT for value in values]
+    )
     latency_s, deadline_s, energy_joules = amounts[:3]
     is_special = outcome.reused != "no" or max(outcome.batch) > 1 or outcome.is_on_neighbour
     return Ended(
@@ -314,7 +322,8 @@ class DeviceReports(Extension, RequestHook[DeviceRequest]):
         """The state in the last report. A resting device reports a change at once."""
         self._rate_per_s = self._counted_at_s = 0.0
         """The arrival rate, and when it was measured."""
-        self._sampled_at_s = -math.inf
+        self._verdicts: SloVerdicts = ()
+        self._judged_at_s = self._sampled_at_s = -math.inf
         self._num_omitted = 0
         """Ended requests that were left out to save traffic.
 
@@ -469,11 +478,15 @@ class DeviceReports(Extension, RequestHook[DeviceRequest]):
         node = self._node
         self.next_tick_at_s = self._find_next_at_s(at_s)
         self._reported_at_s = at_s
+        is_early = len(self._records) >= MAX_ENDED
         ended, origins = take_records(self._records, at_s)
         if at_s - self._counted_at_s > REPORT_PERIOD_S / 2:
             self._rate_per_s = self._device.num_arrivals / (at_s - self._counted_at_s)
             self._device.num_arrivals = 0
             self._counted_at_s = at_s
+        if not is_early or at_s > self._judged_at_s + VERDICT_PERIOD_S:
+            self._verdicts = self._judge_slo(at_s)
+            self._judged_at_s = at_s
 
         report = DeviceReport(
             name=node.spec.name,
@@ -493,7 +506,7 @@ class DeviceReports(Extension, RequestHook[DeviceRequest]):
             rate_per_s=self._rate_per_s,
             num_in_flight=len(self._device.requests),
             slo_totals=(node.counters["slo_on_time"], node.counters["slo_missed"]),
-            verdicts=self._judge_slo(at_s),
+            verdicts=self._verdicts,
             release_totals=self._device.slo.totals if node.is_on_site else msgspec.UNSET,
         )
         for policy in self._policies.held:

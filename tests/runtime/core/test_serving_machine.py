@@ -8,7 +8,15 @@ import pytest
 
 from drlctl.runtime.artifacts.manifest import Manifest
 from drlctl.runtime.core.device.machine import DeviceMachine
-from drlctl.runtime.core.events import ComputedBatch, Instruction, Received, Run, RunBatch, fail_job
+from drlctl.runtime.core.events import (
+    ComputedBatch,
+    Drained,
+    Instruction,
+    Received,
+    Run,
+    RunBatch,
+    fail_job,
+)
 from drlctl.runtime.core.node_spec import HostedModels
 from drlctl.runtime.core.peers.connection import Connection
 from drlctl.runtime.core.peers.downstream import Downstream
@@ -331,6 +339,25 @@ def test_names_of_tenants_are_bounded() -> None:
                 )
             )
         )
+
+
+@pytest.mark.parametrize(("cores", "expected"), [(1, [[1, 2, 3]]), (2, [[1, 2], [3, 4]])])
+def test_requests_that_arrive_together_form_a_batch_for_each_idle_core(
+    cores: int, expected: list[list[int]]
+) -> None:
+    edge = make_edge()
+    edge.node.configure(msgspec.structs.replace(edge.node.spec, cores=cores))
+    for request_id in (1, 2, 3, 4):
+        assert edge.handle(msgspec.structs.replace(work(request_id), may_wait=True)) == []
+    assert batches(edge.handle(Drained(at_s=1.0))) == expected
+    assert "unexpected" not in edge.node.counters
+
+
+def test_a_device_starts_the_jobs_of_waiting_requests_with_its_next_event() -> None:
+    device = make.make_device()
+    event = make.submit(1, 1.0, decision((3, 3)))
+    assert device.handle(msgspec.structs.replace(event, may_wait=True)) == []
+    assert len(make.runs(device.handle(Drained(at_s=1.0)))) == 1
 
 
 def test_runs_of_a_batch_carry_their_own_codec() -> None:

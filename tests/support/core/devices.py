@@ -41,6 +41,7 @@ class FixedPolicy:
     seen: Observation | None = None
     observed: tuple[int, ...] = ()
     unused_decisions: tuple[Decision, ...] = ()
+    is_stateless: bool = False
     fallback = FixedFallback(lambda _: EARLY)
 
     @property
