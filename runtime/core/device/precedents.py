@@ -84,7 +84,7 @@ class Precedents:
 
     def note_end(self, request: DeviceRequest, at_s: float) -> None:
         """Make an ended request a precedent, or end all precedents if it was not calm."""
-        if request.observation is None:
+        if request.observation is None or (request.decisions and request.decisions[0].is_late):
             return
         first = request.first
         decided_at_s = request.decisions[0].at_s if request.decisions else at_s
@@ -138,17 +138,18 @@ class Precedents:
 
     def _is_calm(self, request: DeviceRequest, at_s: float) -> bool:
         """Whether no response is overdue, and no other offload or training job needs a choice."""
-        oldest = next(iter(self._node.pipeline.requests.values()))
-        is_overdue = at_s - oldest.arrived_at_s > CALM_SHARE * oldest.deadline_s
-        if is_overdue or request.is_late:
-            return False
-
         job = self._observer.job
-        if job is not None and job.view(at_s) is not None:
+        if request.is_late or (job is not None and job.view(at_s) is not None):
             return False
-        if not self._dispatcher.queues:
+        peer = self._node.peers.upstream
+        if peer is None:
             return True
-        return self._dispatcher.sum_waiting(request, self._node.peers.upstream) == NOTHING_AHEAD
+
+        oldest = next(iter(peer.attempts.values()), None)
+        if oldest is not None and at_s - oldest.queued_at_s > CALM_SHARE * request.deadline_s:
+            return False
+        is_first = not self._dispatcher.queues
+        return is_first or self._dispatcher.sum_waiting(request, peer) == NOTHING_AHEAD
 
     def _may_be_followed(self, request: DeviceRequest, observation: Observation) -> bool:
         """Whether a network has made an exact decision that depends only on the machines' state.

@@ -10,13 +10,14 @@ from msgspec.structs import replace
 from drlctl.runtime.artifacts.losses import Allowance
 from drlctl.runtime.core.device.precedents import KEEP_S, MIN_STREAK
 from drlctl.runtime.core.policy import DEFAULT_LIMITS
-from drlctl.runtime.messages import Outcome
-from tests.support.core.devices import EARLY, ON_DEVICE, FixedPolicy
+from drlctl.runtime.messages import NodeTelemetry, Outcome, Pong, Result, Span
+from tests.support.core.devices import EARLY, ON_DEVICE, ON_EDGE, FixedPolicy
 from tests.support.core.machines import (
     LOGITS,
     computed,
     hear_from_upstream,
     make_device,
+    received,
     sent,
     submit,
     tick,
@@ -106,6 +107,24 @@ def test_a_returning_server_ends_the_precedent() -> None:
     site.device.node.peers.reset(other.node.peers.up)
     hear_from_upstream(site.device, site.at_s)
     assert site.is_decided_anew()
+
+
+def test_an_overdue_offload_ends_the_following() -> None:
+    policy = FixedPolicy("a", ON_EDGE, is_stateless=True)
+    device = make_device(policy=policy)
+    idle = Pong(sequence=0, nodes=(NodeTelemetry(tier="edge"),))
+    device.handle(received(idle, at_s=1.0, source="up"))
+    for number in range(MIN_STREAK):
+        at_s = 1.0 + number * GAP_S
+        (work,) = sent(device.handle(submit(number, at_s)), "up")
+        result = Result(request_id=number, client=work.client, exit=1, spans=(Span(),))
+        device.handle(received(result, [LOGITS], at_s=at_s + JOB_S, source="up"))
+
+    policy.seen = None
+    assert len(sent(device.handle(submit(100, at_s + GAP_S)), "up")) == 1
+    assert policy.seen is None
+    device.handle(submit(101, at_s + GAP_S + 0.3))
+    assert policy.seen is not None
 
 
 def test_an_agent_with_a_memory_sees_every_request() -> None:
