@@ -123,8 +123,9 @@ def command(
 
     With --site, it trains for MODEL, or else the site's first model, and saves the simulated site
     as OUT/scenario.toml. It offers only a policy that beats the one in use, if it can simulate
-    that one. The exit code is 1 if the simulation does not reproduce the site's recorded requests,
-    and with --release also if the canary withdraws the policy.
+    that one. --release takes the tuned heuristic instead if that is clearly the best. The exit code
+    is 1 if the simulation does not reproduce the site's recorded requests, and with --release also
+    if the canary withdraws the policy.
 
     If `drlctl fit` trains or has trained that model on the site, the policy also learns tau. For
     that, the devices first try the job with each tau for up to `job.record_s`.
@@ -251,9 +252,10 @@ def _conclude(
 ) -> None:
     """Print the results, and release the best policy or name it in the next command.
 
-    On a site, that policy is offered only if it beats the one in use.
+    On a site, that policy is offered only if it beats the one in use. A release takes the tuned
+    heuristic instead if that is clearly better.
     """
-    from drlctl.workflows.training.site_offer import may_offer
+    from drlctl.workflows.training.site_offer import Offer, choose_offer
 
     best = min(results, key=lambda trained: trained.scores["learned"])
     if not as_json:
@@ -262,13 +264,15 @@ def _conclude(
     if (reproduction := training.profile.reproduction) and reproduction.has_failed:
         note(f"these costs say nothing about the site, because {reproduction.describe()}")
 
-    with ProgressLine() as progress:
-        is_offered = site is None or may_offer(site, Path(best.bundle), progress)
-    if site is not None and release and is_offered:
-        _release(site.folder, best, as_json=as_json)
+    offer: Offer | None = Offer()
+    if site is not None:
+        with ProgressLine() as progress:
+            offer = choose_offer(site, Path(best.bundle), progress, with_heuristic=release)
+    if site is not None and release and offer is not None:
+        _release(site, best, offer.policy_spec, as_json=as_json)
     elif as_json:
-        _print_json(training, results, best if is_offered else None)
-    elif is_offered:
+        _print_json(training, results, None if offer is None else best)
+    elif offer is not None:
         if site is None and not training.profile.table:
             print_text(
                 f"to deploy it without emulation, run: drlctl up --bundle {quote(best.bundle)}"
@@ -281,17 +285,21 @@ def _conclude(
         )
 
 
-def _release(site: Path, trained: Trained, *, as_json: bool) -> None:
-    """Release the bundle to the site and follow its rollout, as `drlctl release --bundle` does."""
+def _release(site: MeasuredSite, trained: Trained, policy_spec: str, *, as_json: bool) -> None:
+    """Release the heuristic, or without one the bundle, and follow the rollout."""
     from drlctl.agents.learned.bundle import load_bundle
     from drlctl.operate.publishing import publish
     from drlctl.policy.model_policy import ModelPolicy
 
-    release, order = publish(
-        site, policies=[ModelPolicy(load_bundle(Path(trained.bundle)))], tell=note
-    )
+    if policy_spec:
+        note("the tuned heuristic is clearly the best, so it is released in place of the bundle")
+        specs = {site.policy.cost_model.model: policy_spec}
+        release, order = publish(site.folder, policy_specs=specs, tell=note)
+    else:
+        policy = ModelPolicy(load_bundle(Path(trained.bundle)))
+        release, order = publish(site.folder, policies=[policy], tell=note)
     note(f"release {release.number}: {release.label}")
-    follow_order(site, order, wait=True, as_json=as_json)
+    follow_order(site.folder, order, wait=True, as_json=as_json)
 
 
 def _choose_folder(out: Path, *, resume: bool, overwrite: bool) -> Path:

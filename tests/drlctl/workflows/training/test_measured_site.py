@@ -32,7 +32,13 @@ from drlctl.workflows.training.measured_site import (
     fit_site_scenario,
     read_timelines,
 )
-from drlctl.workflows.training.site_offer import may_offer
+from drlctl.workflows.training.site_offer import (
+    IN_USE,
+    EpisodeCosts,
+    Offer,
+    choose_offer,
+    find_winner,
+)
 from tests.support.envs.recordings import requests_at
 from tests.support.live.cli import RunHere
 from tests.support.live.processes import until
@@ -168,18 +174,35 @@ def test_the_scenario_has_the_site_config_and_the_busy_members_and_shows_a_worse
         action_set_digest=hash_decisions(first_exits.decisions),
     )
     worse = replace(released, manifest=inaccurate)
-    for in_use, trained, is_offered in (
-        (worse, released, True),
-        (released, released, False),
-        (released, worse, False),
+    for in_use, trained, offer in (
+        (worse, released, Offer()),
+        (released, released, None),
+        (released, worse, None),
     ):
         save_bundle(trained, tmp_path / "trained")
-        assert (
-            may_offer(
-                found._replace(policy=found.policy._replace(bundle=in_use)), tmp_path / "trained"
-            )
-            == is_offered
-        )
+        site = found._replace(policy=found.policy._replace(bundle=in_use))
+        assert choose_offer(site, tmp_path / "trained") == offer
+
+
+@pytest.mark.parametrize(
+    ("trained", "tuned", "winner"),
+    [
+        ((1.0, 1.0), (1.0, 1.0), IN_USE),
+        ((0.8, 1.0), (0.8, 1.0), "trained"),
+        ((0.8, 1.0), (0.9, 0.5), "trained"),
+        ((0.9, 1.0), (0.8, 1.0), "tuned"),
+        ((1.2, 1.0), (0.9, 1.0), "tuned"),
+        ((1.2, 1.0), (1.1, 1.0), IN_USE),
+        ((0.9, 1.0), (0.5, 1.2), "trained"),
+    ],
+)
+def test_a_policy_wins_on_the_recorded_traffic_unless_it_loses_on_other(
+    trained: tuple[float, float], tuned: tuple[float, float], winner: str
+) -> None:
+    means = {"trained": trained, IN_USE: (1.0, 1.0), "tuned": tuned}
+    noise = np.random.default_rng(0).uniform(0, 1, 20)
+    costs = {name: EpisodeCosts(*np.add.outer(each, noise)) for name, each in means.items()}
+    assert find_winner(costs) == winner
 
 
 @pytest.mark.slow
