@@ -30,10 +30,10 @@ from operator import attrgetter
 
 from drlctl.runtime.core.accounts import is_used_up
 from drlctl.runtime.core.admission import ROUNDING_S, fits_queue, refuse_if_late
+from drlctl.runtime.core.device import late_throttle
 from drlctl.runtime.core.device.backups import Backups
 from drlctl.runtime.core.device.borrowing import Borrowing
 from drlctl.runtime.core.device.lag_guard import LagGuard, is_long_lag
-from drlctl.runtime.core.device.late_throttle import LateThrottle
 from drlctl.runtime.core.device.ledger import Ledger
 from drlctl.runtime.core.device.request import DeviceRequest
 from drlctl.runtime.core.device.safety_net import SafetyNet
@@ -117,7 +117,7 @@ class Dispatcher:
         self.link_full_at_s = -math.inf
         """When a link last had no room for an attempt."""
         self.lag_guard = LagGuard()
-        self._late_throttle = LateThrottle()
+        self._throttle = late_throttle.LateThrottle()
         self._node = node
         self._pipeline = node.pipeline
         self._backups = backups
@@ -242,11 +242,11 @@ class Dispatcher:
         for peer in self._node.peers.routes:
             add_verdict(peer.connection.estimate.congestion, is_miss=False)
         if request.computed is not None and request.computed.answered_at_s:
-            self._late_throttle.note_timely_response(at_s)
+            late_throttle.note_timely_response(self._throttle, at_s)
 
     def note_miss(self, at_s: float) -> None:
         """After a missed deadline, hold late work back and test the unused links again."""
-        self._late_throttle.note_miss(at_s)
+        late_throttle.note_miss(self._throttle, at_s)
         for peer in self._node.peers.routes:
             up = peer.connection
             add_verdict(up.estimate.congestion, is_miss=True)
@@ -292,7 +292,15 @@ class Dispatcher:
         if server is not None:
             request.risk_at_s = self._net.choose_risk_at_s(request, attempt, peer, at_s)
             self.timers[request] = request.risk_at_s
-            self._late_throttle.note_offload(attempt, server.connection.num_others, at_s)
+            num_others = server.connection.num_others
+            late_throttle.note_offload(
+                self._throttle,
+                attempt.estimate,
+                request.deadline_s,
+                request.is_late,
+                num_others,
+                at_s,
+            )
 
         self._pipeline.start(attempt, peer, at_s)
 
@@ -500,12 +508,12 @@ class Dispatcher:
 
     def _may_send_late(self, attempt: Attempt, peer: Peer, at_s: float) -> bool:
         """Whether late work may use the link now. If it is throttled, a timer is set."""
-        self._late_throttle.note_contention(peer.connection.contended_at_s)
-        open_at_s = self._late_throttle.find_open_at_s(attempt.estimate.link_s)
+        late_throttle.note_contention(self._throttle, peer.connection.contended_at_s)
+        open_at_s = late_throttle.find_open_at_s(self._throttle, attempt.estimate.link_s)
         if at_s < open_at_s:
             self._retry_by(open_at_s)
             return False
-        if not self._late_throttle.is_protecting(at_s):
+        if not late_throttle.is_protecting(self._throttle, at_s):
             return True
 
         # Beside requests that can be on time, only one late attempt goes, and only on an idle link.

@@ -8,14 +8,17 @@ and while its pings wait behind other senders whose requests are on time.
 
 A transfer that would take too much of the other requests' slack follows the same rule as a long
 late job on an accelerator (queue/late_queue.py). It waits for a quiet time, or goes at a low rate.
+
+The compiled simulator compiles these functions too.
 """
 
 from __future__ import annotations
 
 import math
+from dataclasses import dataclass
 
+from drlctl.runtime.core.latency import Estimate
 from drlctl.runtime.core.queue.late_queue import QUIET_S, SLACK_SHARE, TRICKLE_SHARE
-from drlctl.runtime.core.request import Attempt
 
 # The tuning constants are judgements, and do not come from measurements.
 PAUSE_FACTOR = 50
@@ -36,61 +39,74 @@ helps nobody.
 """
 
 
+@dataclass(slots=True)
 class LateThrottle:
-    """Opens and closes the links of one device for late work."""
+    """The state from which one device opens and closes its links for late work."""
 
-    def __init__(self) -> None:
-        self._paused_until_s = -math.inf
-        self._protected_until_s = -math.inf
-        self._offloaded_at_s = -math.inf
-        """When the last request that was not late used the link, also one of another device."""
-        self._trickle_at_s = -math.inf
-        """When the next long transfer of late work may go, even without a quiet time."""
-        self._pause_s = 0.0
-        """The time that the next miss adds to the pause."""
-        self._slack_s = math.inf
-        """The time that the last offload that was not late had to spare."""
+    paused_until_s: float = -math.inf
+    protected_until_s: float = -math.inf
+    offloaded_at_s: float = -math.inf
+    """When the last request that was not late used the link, also one of another device."""
+    trickle_at_s: float = -math.inf
+    """When the next long transfer of late work may go, even without a quiet time."""
+    pause_s: float = 0.0
+    """The time that the next miss adds to the pause."""
+    slack_s: float = math.inf
+    """The time that the last offload that was not late had to spare."""
 
-    def note_offload(self, attempt: Attempt, num_others: int, at_s: float) -> None:
-        """An attempt goes to a server, whose `num_others` other devices may share the link."""
-        shared_s = attempt.estimate.link_s * (1 + num_others)
-        self._pause_s = PAUSE_FACTOR * shared_s
-        if attempt.request.is_late:
-            self._trickle_at_s = max(self._trickle_at_s, at_s + shared_s / TRICKLE_SHARE)
-            return
 
-        self._offloaded_at_s = at_s
-        self._slack_s = attempt.request.deadline_s - attempt.estimate.least_s
-        if num_others:
-            # Otherwise each device without a timely response would fill a shared link with late
-            # work, and so keep all others from getting one.
-            self._protected_until_s = at_s + PROTECTED_S
+def note_offload(  # noqa: PLR0917  # numba compiles it
+    throttle: LateThrottle,
+    estimate: Estimate,
+    deadline_s: float,
+    is_late: bool,  # noqa: FBT001
+    num_others: int,
+    at_s: float,
+) -> None:
+    """An attempt goes to a server, whose `num_others` other devices may share the link."""
+    shared_s = estimate.link_s * (1 + num_others)
+    throttle.pause_s = PAUSE_FACTOR * shared_s
+    if is_late:
+        throttle.trickle_at_s = max(throttle.trickle_at_s, at_s + shared_s / TRICKLE_SHARE)
+        return
 
-    def note_timely_response(self, at_s: float) -> None:
-        """A server has answered a request within its SLO."""
-        self._protected_until_s = at_s + PROTECTED_S
+    throttle.offloaded_at_s = at_s
+    throttle.slack_s = deadline_s - estimate.least_s
+    if num_others:
+        # Otherwise each device without a timely response would fill a shared link with late work,
+        # and so keep all others from getting one.
+        throttle.protected_until_s = at_s + PROTECTED_S
 
-    def note_contention(self, at_s: float) -> None:
-        """At this time, other devices have used the link for requests that were on time."""
-        self._protected_until_s = max(self._protected_until_s, at_s + PROTECTED_S)
-        self._offloaded_at_s = max(self._offloaded_at_s, at_s)
 
-    def note_miss(self, at_s: float) -> None:
-        """A request has missed its SLO."""
-        until_s = max(self._paused_until_s, at_s) + self._pause_s
-        self._paused_until_s = min(until_s, at_s + LONGEST_PAUSE_S)
-        self._trickle_at_s = max(self._trickle_at_s, at_s + QUIET_S)
+def note_timely_response(throttle: LateThrottle, at_s: float) -> None:
+    """A server has answered a request within its SLO."""
+    throttle.protected_until_s = at_s + PROTECTED_S
 
-    def is_protecting(self, at_s: float) -> bool:
-        """Whether late work shares the link with requests that can be on time."""
-        return at_s < min(self._protected_until_s, self._offloaded_at_s + QUIET_S)
 
-    def find_open_at_s(self, link_s: float) -> float:
-        """The earliest time for sending late work that occupies the link for `link_s`."""
-        open_at_s = min(self._paused_until_s, self._protected_until_s)
-        is_long = link_s > SLACK_SHARE * self._slack_s
-        if is_long:
-            # It waits even if no response is on time, because such transfers may be the cause.
-            quiet_at_s = self._offloaded_at_s + QUIET_S
-            return max(open_at_s, min(quiet_at_s, self._trickle_at_s))
-        return open_at_s
+def note_contention(throttle: LateThrottle, at_s: float) -> None:
+    """At this time, other devices have used the link for requests that were on time."""
+    throttle.protected_until_s = max(throttle.protected_until_s, at_s + PROTECTED_S)
+    throttle.offloaded_at_s = max(throttle.offloaded_at_s, at_s)
+
+
+def note_miss(throttle: LateThrottle, at_s: float) -> None:
+    """A request has missed its SLO."""
+    until_s = max(throttle.paused_until_s, at_s) + throttle.pause_s
+    throttle.paused_until_s = min(until_s, at_s + LONGEST_PAUSE_S)
+    throttle.trickle_at_s = max(throttle.trickle_at_s, at_s + QUIET_S)
+
+
+def is_protecting(throttle: LateThrottle, at_s: float) -> bool:
+    """Whether late work shares the link with requests that can be on time."""
+    return at_s < min(throttle.protected_until_s, throttle.offloaded_at_s + QUIET_S)
+
+
+def find_open_at_s(throttle: LateThrottle, link_s: float) -> float:
+    """The earliest time for sending late work that occupies the link for `link_s`."""
+    open_at_s = min(throttle.paused_until_s, throttle.protected_until_s)
+    is_long = link_s > SLACK_SHARE * throttle.slack_s
+    if is_long:
+        # It waits even if no response is on time, because such transfers may be the cause.
+        quiet_at_s = throttle.offloaded_at_s + QUIET_S
+        return max(open_at_s, min(quiet_at_s, throttle.trickle_at_s))
+    return open_at_s
