@@ -1,7 +1,7 @@
 """Lists the features of a scenario that only the event-driven simulator models, or neither.
 
-    compiled       models fleets, queues, links, outages, backups, background load, codecs, exits,
-                   the radio and a job
+    compiled       models fleets, queues, links, outages, backups, late work, background load,
+                   codecs, exits, the radio and a job
     event-driven   also models everything else that nodes do, because it runs their state machines
 
 Commands print the features that are not modelled. The error between simulator and live system in a
@@ -33,8 +33,6 @@ def list_event_driven_features(scenario: Scenario) -> tuple[str, ...]:
         features.append("lossy.max_share (the count of degraded responses)")
     if scenario.lossy.agreement:
         features.append("lossy.agreement (cascades)")
-    if scenario.workload.soft_slo:
-        features.append("workload.soft_slo (late responses)")
     if scenario.topology.neighbours:
         features.append("topology.neighbours (devices that compute for each other)")
     if not has_numba():
@@ -62,8 +60,12 @@ def choose_training_steps(scenario: Scenario) -> int:
 def list_unmodelled(scenario: Scenario) -> tuple[str, ...]:
     """The scenario's features that no simulator models."""
     features = []
-    if scenario.lossy.under_pressure and not scenario.workload.soft_slo:
-        features.append("lossy.under_pressure (the load of audits, with hard deadlines)")
+    has_audits = scenario.workload.soft_slo and list_event_driven_features(scenario)
+    if scenario.lossy.under_pressure and not has_audits:
+        features.append(
+            "lossy.under_pressure (the load of audits, except in the event-driven simulator with a"
+            " soft SLO)"
+        )
     if scenario.lossy.agreement:
         features.append("lossy.agreement (what a site's cascades learn from its traffic)")
 

@@ -14,6 +14,7 @@ from drlctl.envs.make import load_shipped_profile
 from drlctl.envs.objective import compute_cost
 from drlctl.envs.offload import OffloadEnv
 from drlctl.envs.scenario import Scenario, load_scenario
+from drlctl.envs.simulation.compiled.simulator import VectorSim
 from drlctl.envs.simulation.event_driven.batch import EventSim
 from drlctl.envs.simulation.event_driven.system import EventSystem
 from drlctl.envs.system import System
@@ -52,6 +53,7 @@ def play(system: System, scenario: Scenario) -> tuple[list[float], list[Outcome]
     return rewards, outcomes
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("setting", "status", "cost"),
     [
@@ -66,9 +68,14 @@ def test_the_reward_of_a_missed_slo_by_hand(setting: str, status: str, cost: flo
     assert outcome.status == status
     assert reward == pytest.approx(-cost)
 
-    batch = EventSim(scenario, PROFILE, 1, decisions=[DEVICE_ONLY], expected_error=True)
-    batch.reset([SEED])
-    assert batch.step(np.array([0])).reward == pytest.approx([-cost])
+    for simulator in (EventSim, VectorSim):
+        sim = simulator(
+            scenario, PROFILE, 1, decisions=[DEVICE_ONLY], expected_error=True, pool_size=1
+        )
+        sim.reset([SEED])
+        step = sim.step(np.array([0]))
+        assert step.reward == pytest.approx([-cost])
+        assert not step.ended.answered.any()
 
 
 def test_a_site_gives_a_late_response_the_same_cost() -> None:

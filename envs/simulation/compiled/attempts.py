@@ -1,8 +1,9 @@
 """The attempts of requests in the compiled simulator: their slots, lists, sizes and durations.
 
-The device's attempts of a request are a list from `first_attempt` on, linked by `sibling`. A server
-makes one attempt for each Work, which the sender's attempt has as `upstream`. All of them are freed
-together with their request.
+The device's attempts of a request are a list from `oldest_attempt` on, linked by `sibling`. Those
+before `first_attempt` have ended before the request began again as late work. A server makes one
+attempt for each Work, which the sender's attempt has as `upstream`. All of them are freed together
+with their request.
 """
 
 from __future__ import annotations
@@ -40,23 +41,50 @@ def allocate(
     attempt.hop = hop
     attempt.more_bytes = request.more_bytes
     attempt.due_at_s = request.due_at_s
+    attempt.expires_at_s = request.expires_at_s
+    attempt.is_late = request.is_late
     attempt.state = NEW
     attempt.sibling = attempt.upstream = attempt.end = attempt.chain = NONE
     attempt.has_started = attempt.has_reply = False
     attempt.busy_s = 0.0
     attempt.acknowledged_at_s = math.inf
     if attempt.tier == DEVICE:
-        if request.first_attempt == NONE:
-            request.first_attempt = place
+        if request.oldest_attempt == NONE:
+            request.oldest_attempt = place
         else:
             sim.attempts[request.newest_attempt].sibling = place
         request.newest_attempt = place
     return attempt
 
 
+def make_late(sim: SimState, attempt: SimulatedAttempt) -> None:
+    """Let an attempt's node treat its request as late work, which is due at its timeout."""
+    attempt.is_late = True
+    attempt.due_at_s = attempt.expires_at_s
+    request = sim.requests[attempt.request]
+    if attempt.tier > DEVICE or request.is_late:
+        return
+
+    request.is_late = True
+    request.due_at_s = request.expires_at_s
+    sim.devices[request.node].num_queued_late += request.is_queued
+    place = request.first_attempt
+    while place != NONE:
+        sim.attempts[place].is_late = True
+        sim.attempts[place].due_at_s = request.due_at_s
+        place = sim.attempts[place].sibling
+
+
+def is_ahead(sim: SimState, attempt: SimulatedAttempt, request: SimulatedRequest) -> bool:
+    """Whether a request would queue behind a device's attempt, as `_select_ahead` says."""
+    if request.is_late or not sim.env.constants.grace_s:
+        return True
+    return not attempt.is_late and sim.env.now_s < attempt.due_at_s
+
+
 def free_all(sim: SimState, request: SimulatedRequest) -> None:
     """Free the attempts of a request on all nodes."""
-    on_device = request.first_attempt
+    on_device = request.oldest_attempt
     while on_device != NONE:
         place = on_device
         while place != NONE:

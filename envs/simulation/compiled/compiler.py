@@ -35,6 +35,7 @@ from drlctl.envs.simulation.compiled import (
     workers,
 )
 from drlctl.runtime.core import accounts, admission, latency, packet_sizes, reserve, routes
+from drlctl.runtime.core.device import late_throttle
 from drlctl.runtime.core.peers import congestion, contention, heartbeat, link_estimate
 from drlctl.runtime.core.reports import trends
 from drlctl.runtime.energy import radio
@@ -52,6 +53,7 @@ MODULES = (
         congestion,
         contention,
         heartbeat,
+        late_throttle,
         latency,
         link_estimate,
         packet_sizes,
@@ -83,8 +85,9 @@ NOT_INLINED = (
     *(estimator.update, dispatcher.start, pipeline.send, pipeline.cancel, hops.send_probe),
     *(safety_net.leaves_reserve, safety_net.find_spare_s, safety_net.choose_insured_risk_at_s),
     *(safety_net.choose_backup_path, safety_net.note_start),
+    *(device.begin_late_work, device.evict_late_work, dispatcher.pick_late),
 )
-"""Long functions with several callers.
+"""Long functions with several callers, or that only soft SLOs need.
 
 Copies of them would lengthen the compilation by more than they save.
 """

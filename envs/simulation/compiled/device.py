@@ -5,6 +5,8 @@ It follows runtime/core/device:
     on_arrival --> wait for a credit --> ask --> on_decided
                --> resume, for each ended attempt and timer --> end
 
+With a soft SLO, a request whose attempts have all failed begins once more, as late work.
+
 A request is open from its admission to its end. Its `place` is its index in `sim.requests`, and
 `following` links it into a list: of its device's open requests, of the ended ones, or of the free
 places.
@@ -35,6 +37,7 @@ from drlctl.envs.simulation.compiled.state import (
     SimulatedRequest,
 )
 from drlctl.runtime.core import accounts
+from drlctl.runtime.core.device import late_throttle
 from drlctl.runtime.core.latency import OVERDUE_S
 from drlctl.runtime.core.peers import heartbeat
 from drlctl.runtime.core.peers.connection import PROBE_WIRE_BYTES
@@ -47,7 +50,7 @@ _BACKUP = -2
 def on_arrival(sim: SimState, node: int) -> None:
     """The next request of the workload arrives.
 
-    Its device refuses it if too many are in flight, or if its energy is used up.
+    Its device refuses it if its energy is used up, or if too many are in flight and none is late.
     """
     env = sim.env
     constants = env.constants
@@ -64,6 +67,7 @@ def on_arrival(sim: SimState, node: int) -> None:
         video.note_frame(sim, request)
     request.arrival_s = env.now_s
     request.due_at_s = env.now_s + constants.deadline_s
+    request.expires_at_s = env.now_s + (constants.deadline_s + constants.grace_s)
     request.duration_s = constants.base_s
     request.gap_s = env.now_s - device.arrived_at_s
     device.arrivals_per_s = (
@@ -72,6 +76,8 @@ def on_arrival(sim: SimState, node: int) -> None:
     )
     device.arrived_at_s = env.now_s
     has_energy = not accounts.is_used_up(hops.update_accounts(sim, node).energy)
+    if has_energy and constants.grace_s and device.num_open >= constants.max_in_flight:
+        evict_late_work(sim, node)
     request.is_open = has_energy and device.num_open < constants.max_in_flight
     if not request.is_open:
         env.asked = request.place  # a step whose action has no effect
@@ -84,6 +90,21 @@ def on_arrival(sim: SimState, node: int) -> None:
         safety_net.insure(sim, request)
     if not dispatcher.hold_undecided(sim, request):
         _ask(sim, request)
+
+
+def evict_late_work(sim: SimState, node: int) -> None:
+    """End a device's newest request that has missed its SLO, unless it is the only open one."""
+    device = sim.devices[node]
+    newest = NONE
+    place = device.first_open if device.num_open > 1 else NONE
+    while place != NONE:
+        request = sim.requests[place]
+        if request.is_late or request.due_at_s <= sim.env.now_s:
+            newest = place
+        place = request.following
+
+    if newest != NONE:
+        end(sim, sim.requests[newest])
 
 
 def _note_client(sim: SimState, node: int) -> None:
@@ -113,6 +134,8 @@ def _allocate_request(sim: SimState, node: int) -> SimulatedRequest:
     sim.devices[node].num_arrived += 1
     request.node = node
     request.exit_path = request.first_attempt = request.last_attempt = request.kept = NONE
+    request.oldest_attempt = NONE
+    request.is_late = request.is_counted = False
     request.is_queued = request.is_asked = request.is_answered = request.is_insured = False
     request.risk_at_s = request.timer_at_s = math.inf
     request.joules = request.heartbeat_joules = 0.0
@@ -166,8 +189,22 @@ def on_decided(sim: SimState, request: SimulatedRequest) -> None:
         return
     request.is_asked = False
     sim.devices[request.node].num_questions -= 1
+    _follow_decision(sim, request)
+
+
+def begin_late_work(sim: SimState, request: SimulatedRequest) -> None:
+    """Let a request that cannot meet its SLO follow its decision again, on the best route."""
+    _note_miss(sim, request.node)
+    dispatcher.forget(sim, request)
+    attempts.make_late(sim, sim.attempts[request.first_attempt])
+    routing.choose(sim, request)
+    request.exit_path = routing.fit_to_route(sim, request, request.step_path)
+    _follow_decision(sim, request)
+
+
+def _follow_decision(sim: SimState, request: SimulatedRequest) -> None:
     attempt = attempts.allocate(sim, request, request.node, request.exit_path, request.hop)
-    request.last_attempt = attempt.place
+    request.first_attempt = request.last_attempt = attempt.place
     if attempts.get_top(sim, attempt) > DEVICE and sim.nodes[request.node].num_hops > 1:
         routing.note_offload(sim, attempt)
     dispatcher.submit(sim, request, attempt)
@@ -204,14 +241,17 @@ def take_step(sim: SimState, node: int) -> bool:
     if request.first_attempt == NONE:  # its last moment
         _ask(sim, request)
     elif request.is_open and _resume(sim, request, signal):
-        end(sim, request)
+        if request.is_answered or request.due_at_s == request.expires_at_s:
+            end(sim, request)
+        else:
+            begin_late_work(sim, request)
     return True
 
 
 def _resume(sim: SimState, request: SimulatedRequest, signal: int) -> bool:
     """Handle the end of the attempt `signal`, _BACKUP, or with NONE the request's timer.
 
-    Returns whether the request is over.
+    Returns whether the request has its response, or no attempt left.
     """
     is_at_risk = False
     if signal == _BACKUP:
@@ -272,15 +312,36 @@ def find_next_tick_at_s(sim: SimState, node: int) -> float:
     if device.num_insured:
         retry_at_s = min(retry_at_s, device.backup_at_s)
     return min(
-        sim.requests[device.first_open].due_at_s, _find_first_timer(sim, device)[1], retry_at_s
+        sim.requests[device.first_open].expires_at_s, _find_first_timer(sim, device)[1], retry_at_s
     )
 
 
 def expire(sim: SimState, node: int) -> None:
     """End the requests that have timed out."""
     device = sim.devices[node]
-    while device.num_open and sim.requests[device.first_open].due_at_s <= sim.env.now_s:
+    while device.num_open and sim.requests[device.first_open].expires_at_s <= sim.env.now_s:
         end(sim, sim.requests[device.first_open])
+
+
+def count_overdue(sim: SimState, node: int) -> None:
+    """Count the open requests whose deadlines have passed as misses, for the device's goals."""
+    place = sim.devices[node].first_open
+    while place != NONE and is_past_slo(sim, sim.env.now_s - sim.requests[place].arrival_s):
+        request = sim.requests[place]
+        place = request.following
+        if not request.is_counted:
+            request.is_counted = True
+            accounts.count_request(hops.update_accounts(sim, node), is_missed=True)
+
+
+def is_past_slo(sim: SimState, age_s: float) -> bool:
+    """Whether a request of this age has missed a soft SLO."""
+    return sim.env.constants.grace_s > 0 and age_s > sim.env.constants.deadline_s
+
+
+def is_miss(sim: SimState, request: SimulatedRequest) -> bool:
+    """Whether a request that has ended had no response by its deadline."""
+    return not request.is_answered or is_past_slo(sim, request.duration_s)
 
 
 def end(sim: SimState, request: SimulatedRequest) -> None:
@@ -288,7 +349,7 @@ def end(sim: SimState, request: SimulatedRequest) -> None:
     env = sim.env
     constants = env.constants
     device = sim.devices[request.node]
-    place = request.first_attempt
+    place = request.oldest_attempt
     while place != NONE:
         attempt = sim.attempts[place]
         place = attempt.sibling
@@ -303,11 +364,29 @@ def end(sim: SimState, request: SimulatedRequest) -> None:
 
     if request.is_answered:
         safety_net.note_response(sim, sim.attempts[request.last_attempt])
-    hops.note_verdict(sim, request)
+    elif request.is_late:
+        request.last_attempt = request.first_attempt
     request.duration_s = env.now_s - request.arrival_s
+    if not request.is_late:  # else its miss was noted when it became late work
+        _note_verdict(sim, request)
     device.used_at_s = env.now_s
     remove_open(sim, request)
     add_ended(sim, request)
+
+
+def _note_verdict(sim: SimState, request: SimulatedRequest) -> None:
+    if is_miss(sim, request):
+        _note_miss(sim, request.node)
+        return
+
+    hops.note_timely_end(sim, request)
+    if sim.attempts[request.last_attempt].has_reply:
+        late_throttle.note_timely_response(sim.devices[request.node].throttle, sim.env.now_s)
+
+
+def _note_miss(sim: SimState, node: int) -> None:
+    late_throttle.note_miss(sim.devices[node].throttle, sim.env.now_s)
+    hops.note_miss(sim, node)
 
 
 def add_ended(sim: SimState, request: SimulatedRequest) -> None:
@@ -315,7 +394,8 @@ def add_ended(sim: SimState, request: SimulatedRequest) -> None:
     env = sim.env
     balance = hops.update_accounts(sim, request.node)
     accounts.charge_energy(balance, request.joules - request.heartbeat_joules, request.is_answered)
-    accounts.count_request(balance, not request.is_answered)
+    if not request.is_counted:
+        accounts.count_request(balance, is_miss(sim, request))
     request.following = env.first_ended
     env.first_ended = request.place
 

@@ -1,9 +1,10 @@
-"""A device's dispatcher in the compiled simulator, for one tenant and hard deadlines.
+"""A device's dispatcher in the compiled simulator, for one tenant.
 
 It follows runtime/core/device/dispatcher.py.
 
 All requests have the same time limit. So the queue, earliest deadline first, is the device's open
-requests that have `is_queued`. A request's options are its attempts in the state WAITING.
+requests that have `is_queued`: first those that can be on time, and then the late ones. A request's
+options are its attempts in the state WAITING.
 """
 
 from __future__ import annotations
@@ -29,7 +30,13 @@ from drlctl.envs.simulation.compiled.state import (
 )
 from drlctl.runtime.core import accounts
 from drlctl.runtime.core.admission import fits_queue
-from drlctl.runtime.core.device.dispatcher import LAST_SHARE, LONG_OUTAGE_S, NUM_SCANNED
+from drlctl.runtime.core.device import late_throttle
+from drlctl.runtime.core.device.dispatcher import (
+    LAST_SHARE,
+    LONG_OUTAGE_S,
+    NUM_LATE_SCANNED,
+    NUM_SCANNED,
+)
 from drlctl.runtime.core.latency import STALL_S, is_device_fast_enough, is_safe
 from drlctl.runtime.core.peers import congestion, link_estimate
 
@@ -121,6 +128,7 @@ def start_backup(sim: SimState, request: SimulatedRequest) -> None:
 def forget(sim: SimState, request: SimulatedRequest) -> None:
     """Take a request out of the queue, and stop its timer."""
     sim.devices[request.node].num_queued -= request.is_queued
+    sim.devices[request.node].num_queued_late -= request.is_queued and request.is_late
     request.is_queued = False
     request.timer_at_s = math.inf
 
@@ -154,6 +162,7 @@ def _drop_options(sim: SimState, request: SimulatedRequest, at_s: float) -> floa
 
 def _enqueue(sim: SimState, request: SimulatedRequest, until_s: float) -> None:
     sim.devices[request.node].num_queued += 1
+    sim.devices[request.node].num_queued_late += request.is_late
     request.is_queued = True
     request.timer_at_s = until_s
 
@@ -174,6 +183,14 @@ def start(sim: SimState, attempt: SimulatedAttempt) -> None:
         safety_net.note_start(sim, request, attempt)
     if attempts.get_top(sim, attempt) > DEVICE:
         request.timer_at_s = request.risk_at_s = safety_net.choose_risk_at_s(sim, request, attempt)
+        late_throttle.note_offload(
+            sim.devices[request.node].throttle,
+            attempt.estimate,
+            sim.env.constants.deadline_s,
+            request.is_late,
+            sim.hops[attempt.hop].upstream_report.num_others,
+            sim.env.now_s,
+        )
     pipeline.start(sim, attempt)
 
 
@@ -189,6 +206,8 @@ def advance(sim: SimState, node: int) -> int:
     device.retry_at_s = math.inf
     while device.num_queued and not device.num_questions:
         request, option = _pick(sim, node)
+        if request == NONE and device.num_queued_late:
+            request, option = pick_late(sim, node)
         if option == NONE:
             return request
         forget(sim, sim.requests[request])
@@ -197,45 +216,79 @@ def advance(sim: SimState, node: int) -> int:
 
 
 def _pick(sim: SimState, node: int) -> tuple[int, int]:
-    """The request that gets the next credit, and the option that starts.
+    """The request that gets the next credit, and the option that starts. Late work does not count.
 
     The option is NONE if the request is undecided.
     """
-    now_s = sim.env.now_s
     device = sim.devices[node]
+    num_timely = device.num_queued - device.num_queued_late
     risky_request = risky_option = NONE
     position = 0
     following = device.first_open
-    while following != NONE:
+    while position < num_timely:
         request = sim.requests[following]
         following = request.following
-        position += request.is_queued
-        is_in_middle = NUM_SCANNED < position <= device.num_queued - NUM_SCANNED
-        if not request.is_queued or (is_in_middle and not _is_first_for_machine(sim, request)):
+        if not request.is_queued or request.is_late:
+            continue
+
+        position += 1
+        is_in_middle = NUM_SCANNED < position <= num_timely - NUM_SCANNED
+        if is_in_middle and not _is_first_for_machine(sim, request):
             continue
         if request.first_attempt == NONE and _may_decide(sim, request):
             return request.place, NONE
 
-        place = attempts.find(sim, request.first_attempt, WAITING)
-        while place != NONE:
-            option = sim.attempts[place]
-            if place == request.first_attempt and _is_unreachable(sim, option):
-                # It fails at once, so that the request can go elsewhere.
-                return request.place, place
-            if _may_start(sim, option) and not _is_stale(sim, option):
-                estimator.update(sim, option, NOTHING_AHEAD)
-                expected_at_s = option.estimate.expected_at_s
-                has_reserve = expected_at_s + _estimate_reserve_s(sim, option) <= request.due_at_s
-                if has_reserve and is_safe(
-                    expected_at_s - now_s, request.due_at_s - now_s, sim.env.constants.deadline_s
-                ):
-                    return request.place, place
-                may_be_on_time = expected_at_s <= request.due_at_s or _may_try_anyway(sim, option)
-                if may_be_on_time and not _is_needless_risk(sim, option):
-                    risky_request = request.place
-                    risky_option = place
-            place = attempts.find(sim, option.sibling, WAITING)
+        option, starts_now = _choose_option(sim, request)
+        if starts_now:
+            return request.place, option
+        if option != NONE:
+            risky_request = request.place
+            risky_option = option
     return risky_request, risky_option
+
+
+def pick_late(sim: SimState, node: int) -> tuple[int, int]:
+    """The first of the oldest late requests that can use a credit, and the option that starts."""
+    device = sim.devices[node]
+    num_left = min(device.num_queued_late, NUM_LATE_SCANNED)
+    following = device.first_open
+    while num_left:
+        request = sim.requests[following]
+        following = request.following
+        if request.is_queued and request.is_late:
+            num_left -= 1
+            option = _choose_option(sim, request)[0]
+            if option != NONE:
+                return request.place, option
+    return NONE, NONE
+
+
+def _choose_option(sim: SimState, request: SimulatedRequest) -> tuple[int, bool]:
+    """The option of a request that could take a credit or NONE, and whether it should start now.
+
+    If not, it is risky, and starts only if no better request waits.
+    """
+    now_s = sim.env.now_s
+    risky = NONE
+    place = attempts.find(sim, request.first_attempt, WAITING)
+    while place != NONE:
+        option = sim.attempts[place]
+        if place == request.first_attempt and _is_unreachable(sim, option):
+            return place, True  # it fails at once, so that the request can go elsewhere
+
+        if _may_start(sim, option) and not _is_stale(sim, option):
+            estimator.update(sim, option, NOTHING_AHEAD)
+            expected_at_s = option.estimate.expected_at_s
+            has_reserve = expected_at_s + _estimate_reserve_s(sim, option) <= request.due_at_s
+            if has_reserve and is_safe(
+                expected_at_s - now_s, request.due_at_s - now_s, sim.env.constants.deadline_s
+            ):
+                return place, True
+            may_be_on_time = expected_at_s <= request.due_at_s or _may_try_anyway(sim, option)
+            if may_be_on_time and not _is_needless_risk(sim, option):
+                risky = place
+        place = attempts.find(sim, option.sibling, WAITING)
+    return risky, False
 
 
 def _is_unreachable(sim: SimState, attempt: SimulatedAttempt) -> bool:
@@ -272,16 +325,27 @@ def _is_next(sim: SimState, attempt: SimulatedAttempt) -> bool:
 
 
 def _may_try_anyway(sim: SimState, attempt: SimulatedAttempt) -> bool:
-    return attempts.get_top(sim, attempt) == DEVICE or sim.hops[attempt.hop].first_attempt == NONE
+    if attempts.get_top(sim, attempt) == DEVICE:
+        return True
+    return not _count_ahead(sim, sim.requests[attempt.request], sim.hops[attempt.hop])
+
+
+def _count_ahead(sim: SimState, request: SimulatedRequest, hop: Hop) -> int:
+    """The number of a hop's attempts behind which a request would queue."""
+    number = 0
+    place = hop.first_attempt
+    while place != NONE:
+        number += attempts.is_ahead(sim, sim.attempts[place], request)
+        place = sim.attempts[place].following
+    return number
 
 
 def _is_first_for_machine(sim: SimState, request: SimulatedRequest) -> bool:
-    place = sim.devices[request.node].first_open
-    while not sim.requests[place].is_queued or _find_machine(
-        sim, sim.requests[place]
-    ) != _find_machine(sim, request):
-        place = sim.requests[place].following
-    return place == request.place
+    machine = _find_machine(sim, request)
+    other = sim.requests[sim.devices[request.node].first_open]
+    while other.is_late or not other.is_queued or _find_machine(sim, other) != machine:
+        other = sim.requests[other.following]
+    return other.place == request.place
 
 
 def _find_machine(sim: SimState, request: SimulatedRequest) -> tuple[int, int]:
@@ -299,10 +363,15 @@ def sum_waiting(sim: SimState, request: SimulatedRequest, hop: int) -> Ahead:
     """
     device_s, uplink_bytes, edge_s, cloud_s = NOTHING_AHEAD
     place = sim.devices[request.node].first_open
-    while place != NONE and sim.requests[place].due_at_s <= request.due_at_s:
+    while place != NONE:
         other = sim.requests[place]
         place = other.following
-        first = _find_first_option(sim, other)
+        is_newer = other.expires_at_s > request.expires_at_s
+        if is_newer and not request.is_late:
+            break
+
+        is_behind = other.is_late and (is_newer or not request.is_late)
+        first = NONE if is_behind else _find_first_option(sim, other)
         if first == NONE:
             continue
 
@@ -364,7 +433,7 @@ def _may_decide(sim: SimState, request: SimulatedRequest) -> bool:
             if hops.has_server(sim.hops[hop], tier) and _has_open_window(sim, request, hop, tier):
                 return True
 
-    if not _has_idle_worker(sim, request.node):
+    if not _has_idle_worker(sim, request):
         return False
     backup_s = safety_net.estimate_fastest_s(sim, request)
     return not may_return or is_device_fast_enough(
@@ -374,24 +443,52 @@ def _may_decide(sim: SimState, request: SimulatedRequest) -> bool:
 
 def _may_start(sim: SimState, attempt: SimulatedAttempt) -> bool:
     top = attempts.get_top(sim, attempt)
-    return safety_net.admits(sim, attempt) and (
-        _has_idle_worker(sim, attempt.node)
-        if top == DEVICE
-        else _has_open_window(sim, sim.requests[attempt.request], attempt.hop, top)
-    )
+    request = sim.requests[attempt.request]
+    if not safety_net.admits(sim, attempt):
+        return False
+    if top == DEVICE:
+        return _has_idle_worker(sim, request)
+    if request.is_late and not _may_send_late(sim, attempt):
+        return False
+    return _has_open_window(sim, request, attempt.hop, top)
 
 
-def _has_idle_worker(sim: SimState, node: int) -> bool:
-    return sim.nodes[node].num_wanted < sim.nodes[node].cores
+def _may_send_late(sim: SimState, attempt: SimulatedAttempt) -> bool:
+    """Whether late work may use the link now. If it is throttled, a timer is set."""
+    device = sim.devices[attempt.node]
+    hop = sim.hops[attempt.hop]
+    late_throttle.note_contention(device.throttle, hop.contended_at_s)
+    open_at_s = late_throttle.find_open_at_s(device.throttle, attempt.estimate.link_s)
+    if sim.env.now_s < open_at_s:
+        device.retry_at_s = min(device.retry_at_s, open_at_s)
+        return False
+    if not late_throttle.is_protecting(device.throttle, sim.env.now_s):
+        return True
+
+    # Beside requests that can be on time, only one late attempt goes, and only on an idle link.
+    if hop.estimate.congestion.window < math.inf or hops.expect_queue(sim, attempt.hop)[0]:
+        return False
+    place = hop.first_attempt
+    while place != NONE and not sim.attempts[place].is_late:
+        place = sim.attempts[place].following
+    return place == NONE
+
+
+def _has_idle_worker(sim: SimState, request: SimulatedRequest) -> bool:
+    node = sim.nodes[request.node]
+    if request.is_late:
+        return node.num_wanted < node.cores
+    return workers.count_due_after(sim, request.node, sim.env.now_s) < node.cores
 
 
 def _has_open_window(sim: SimState, request: SimulatedRequest, index: int, tier: int) -> bool:
     hop = sim.hops[index]
     if _awaits_downlink(sim, hop) or _is_link_stuck(sim, index) or not hop.heartbeat.is_reachable:
         return False
-    if hop.estimate.congestion.window < math.inf and not _fits_congested_link(sim, hop):
+    num_ahead = _count_ahead(sim, request, hop)
+    if hop.estimate.congestion.window < math.inf and not _fits_congested_link(sim, hop, num_ahead):
         return False
-    if hop.first_attempt == NONE:
+    if not num_ahead:
         return True
 
     share = link_share = 0.0
@@ -400,6 +497,9 @@ def _has_open_window(sim: SimState, request: SimulatedRequest, index: int, tier:
     while place != NONE:
         attempt = sim.attempts[place]
         place = attempt.following
+        if not attempts.is_ahead(sim, attempt, request):
+            continue
+
         link_share += attempt.estimate.link_share
         local_s = max(local_s, attempt.estimate.local_s)
         if attempts.get_top(sim, attempt) == tier:
@@ -432,13 +532,13 @@ def _is_link_stuck(sim: SimState, index: int) -> bool:
     return overdue_s >= min(STALL_S, sim.env.constants.deadline_s)
 
 
-def _fits_congested_link(sim: SimState, hop: Hop) -> bool:
+def _fits_congested_link(sim: SimState, hop: Hop, num_ahead: int) -> bool:
     state = hop.estimate.congestion
     if hop.upstream_report.num_others and sim.env.now_s < state.paused_until_s:
         device = sim.devices[hop.lower]
         device.retry_at_s = min(device.retry_at_s, state.paused_until_s)
         return False
-    num_in_flight = max(hops.count_attempts(sim, hop), sim.hops[hop.owner].num_transfers)
+    num_in_flight = max(num_ahead, sim.hops[hop.owner].num_transfers)
     return congestion.fits_window(state, num_in_flight, hop.upstream_report.num_others)
 
 

@@ -324,7 +324,7 @@ class EpisodeBatch:
             cost=sum_terms(terms, quantities),
             terms=terms,
             latency_s=ended["duration_s"],
-            answered=ended["is_answered"],
+            answered=ended["miss"] == 0,
             quantities=quantities,
         )
 

@@ -97,9 +97,8 @@ class Pool:
         """
         self.first_background = np.cumsum([0, *map(len, jobs[:-1])])
         """[P] index of each episode's first background request in `background_s`."""
-        self._rates_per_trace = (
-            math.ceil((arrival_s.max() + 2 * setup.constants.deadline_s) / GRID_S) + 1
-        )
+        end_s = arrival_s.max() + 2 * setup.constants.deadline_s + setup.constants.grace_s
+        self._rates_per_trace = math.ceil(end_s / GRID_S) + 1
         self.hops = np.stack([self._build_hops(*episode) for episode in episodes])
         """[P, hops] the initial Hop records."""
         self.rates = np.concatenate(self._rates)

@@ -47,15 +47,7 @@ def update(sim: SimState, attempt: SimulatedAttempt, ahead: Ahead) -> None:
     ahead_device_s, ahead_bytes, ahead_edge_s, ahead_cloud_s = ahead
     ready_s = estimate.local_s = estimate.least_s = estimate.remainder_s = 0.0
     if demand.has_stages[attempt.tier]:
-        node = sim.nodes[attempt.node]
-        job_s = attempts.expect_work_s(sim, attempt)
-        estimate.local_s = workers.estimate_slowdown(node, now_s) * job_s
-        estimate.least_s = workers.estimate_least_slowdown(node, now_s) * job_s
-        ready_s = (
-            workers.estimate_wait_s(sim, attempt.node, attempt.due_at_s)
-            + ahead_device_s
-            + estimate.local_s
-        )
+        ready_s = _estimate_own_stages_s(sim, attempt, ahead_device_s)
     estimate.expected_at_s = now_s + ready_s
     if demand.top == attempt.tier:
         return
@@ -87,10 +79,9 @@ def update(sim: SimState, attempt: SimulatedAttempt, ahead: Ahead) -> None:
         hop.upstream_report.wan_bytes_per_s, FLOOR_BYTES_PER_S
     )
     link_backlog_s = (hops.expect_queue(sim, attempt.hop)[0] + ahead_bytes) / link.rate_bytes_per_s
-    arrives_s = (
-        estimate_done_s(ready_s, link_backlog_s, estimate.uplink_bytes / link.rate_bytes_per_s)
-        + 2 * link.delay_s
-    )
+    sending_s = estimate.uplink_bytes / link.rate_bytes_per_s
+    estimate.link_s = max(sending_s, response_s)
+    arrives_s = estimate_done_s(ready_s, link_backlog_s, sending_s) + 2 * link.delay_s
     at_cloud_s = estimate_done_s(arrives_s, load.edge_s + ahead_edge_s, edge_s) + wan_s
     estimate.arrives_at_s = now_s + arrives_s
     computed_s = estimate_done_s(at_cloud_s, load.cloud_s + ahead_cloud_s, cloud_s)
@@ -118,6 +109,16 @@ def update(sim: SimState, attempt: SimulatedAttempt, ahead: Ahead) -> None:
     estimate.window_share = compute_window_share(*last_server, hop.upstream_report.num_others)
 
 
+def _estimate_own_stages_s(sim: SimState, attempt: SimulatedAttempt, ahead_s: float) -> float:
+    """The time until a node has computed its stages. Their own time is stored in the estimate."""
+    node = sim.nodes[attempt.node]
+    estimate = attempt.estimate
+    job_s = attempts.expect_work_s(sim, attempt)
+    estimate.local_s = workers.estimate_slowdown(node, sim.env.now_s) * job_s
+    estimate.least_s = workers.estimate_least_slowdown(node, sim.env.now_s) * job_s
+    return workers.estimate_own_wait_s(sim, attempt) + ahead_s + estimate.local_s
+
+
 def _estimate_server(sim: SimState, attempt: SimulatedAttempt, tier: int) -> tuple[float, float]:
     """An attempt's compute time on an upstream tier, and what it adds to the backlog there."""
     hop = sim.hops[attempt.hop]
@@ -133,7 +134,8 @@ def _estimate_server(sim: SimState, attempt: SimulatedAttempt, tier: int) -> tup
 def expect_load(sim: SimState, hop: Hop) -> HopLoad:
     """Estimate the servers' load from their last reports.
 
-    It adds the attempts that the reports cannot contain, and subtracts the work done since.
+    It adds the attempts that the reports cannot contain, and subtracts the work done since. Late
+    work does not count.
     """
     now_s = sim.env.now_s
     edge_free_at_s = contention.expect_free_at_s(
@@ -156,6 +158,9 @@ def expect_load(sim: SimState, hop: Hop) -> HopLoad:
     while place != NONE:
         attempt = sim.attempts[place]
         place = attempt.following
+        if attempt.is_late:
+            continue
+
         estimate = attempt.estimate
         downlink_free_at_s = max(downlink_free_at_s, estimate.arrives_at_s) + estimate.response_s
         there_at_s = min(estimate.arrives_at_s, now_s)

@@ -33,8 +33,9 @@ from drlctl.envs.simulation.compiled.state import (
     UpstreamReport,
 )
 from drlctl.runtime.core import accounts
+from drlctl.runtime.core.admission import ROUNDING_S
 from drlctl.runtime.core.peers import congestion, heartbeat, link_estimate
-from drlctl.runtime.core.peers.connection import LONGEST_ROUND_TRIP_S, PROBE_WIRE_BYTES
+from drlctl.runtime.core.peers.connection import LONGEST_ROUND_TRIP_S, PROBE_WIRE_BYTES, QUEUED_S
 from drlctl.runtime.energy.radio import LONGEST_IDLE_S, compute_wake_cost
 from drlctl.runtime.transport import tcp_model
 
@@ -251,24 +252,28 @@ def count_attempts(sim: SimState, hop: Hop) -> int:
     return number
 
 
-def note_verdict(sim: SimState, request: SimulatedRequest) -> None:
-    """Count a request that has ended.
-
-    After a miss, the estimates of the unused links are in doubt.
-    """
+def note_timely_end(sim: SimState, request: SimulatedRequest) -> None:
+    """Count a request that has met its SLO."""
     constants = sim.env.constants
-    is_miss = not request.is_answered
     for index in list_node_hops(sim, request.node):
         hop = sim.hops[index]
-        congestion.add_verdict(hop.estimate.congestion, is_miss)
-        if constants.rechecks_links and not is_miss:
+        congestion.add_verdict(hop.estimate.congestion, is_miss=False)
+        if constants.rechecks_links:
             was_sent = request.uplink_bytes > 0
             link_estimate.on_request_end(
                 hop.estimate, constants.deadline_s, was_sent, sim.env.now_s
             )
             plan_recheck(sim, index)
-        if is_miss and hop.first_attempt == NONE and not sim.hops[hop.owner].num_transfers:
-            heartbeat.retest(hop.heartbeat, hop.estimate, hop.queue.backlog_s, sim.env.now_s)
+
+
+def note_miss(sim: SimState, node: int) -> None:
+    """Count a miss, after which the estimates of a device's unused links are in doubt."""
+    for index in list_node_hops(sim, node):
+        hop = sim.hops[index]
+        congestion.add_verdict(hop.estimate.congestion, is_miss=True)
+        if hop.first_attempt == NONE and not sim.hops[hop.owner].num_transfers:
+            ping_at_s = sim.env.now_s + ROUNDING_S  # after all else that happens now
+            heartbeat.retest(hop.heartbeat, hop.estimate, hop.queue.backlog_s, ping_at_s)
 
 
 def plan_recheck(sim: SimState, index: int) -> None:
@@ -405,6 +410,9 @@ def on_pong(sim: SimState, event: ScheduledEvent) -> None:
         on_ack(sim, event.hop, event.transfer, hop.pong_at_s)
     elif event.time_s >= max(hop.pings_from_s, event.at_s - LONGEST_ROUND_TRIP_S):
         link_estimate.on_pong(hop.estimate, event.at_s - event.time_s, event.was_alone)
+        has_queued = event.at_s - event.time_s > 4 * hop.estimate.delay_s + QUEUED_S
+        if event.was_alone and has_queued and event.serves_others:
+            hop.contended_at_s = event.at_s
         forget_transfers(sim, event.hop, event.time_s)
     plan_recheck(sim, event.hop)
 

@@ -183,12 +183,12 @@ def _decide(sim: SimState, exit_path: int) -> None:
     env = sim.env
     request = sim.requests[env.asked]
     env.asked = NONE
-    demand = sim.demands[exit_path]
-    request.exit_path = demand.cloud_path if sim.hops[request.hop].leads_to_cloud else exit_path
-    may_move = demand.top > DEVICE and not env.constants.is_pinned
+    request.step_path = exit_path
+    request.exit_path = routing.fit_to_route(sim, request, exit_path)
+    may_move = sim.demands[exit_path].top > DEVICE and not env.constants.is_pinned
     if may_move and accounts.is_used_up(sim.devices[request.node].balance.traffic):
         # The budget for traffic is spent, so the device computes.
-        request.exit_path = env.constants.first_backup
+        request.step_path = request.exit_path = env.constants.first_backup
     if request.is_open:
         schedule(sim, state.DECIDED, request.hop, request.place, env.now_s + env.constants.base_s)
     else:  # the device has not admitted it
@@ -212,8 +212,9 @@ def _describe(sim: SimState, request: SimulatedRequest, ended: EndedRequest) -> 
     ended.example = sim.arrivals[request.arrival].example
     ended.decided_path = ended.final_path = request.exit_path
     ended.duration_s = request.duration_s
-    ended.latency_s = request.duration_s if request.is_answered else sim.env.constants.deadline_s
-    ended.miss = 1.0 - request.is_answered
+    is_given_up = not (request.is_answered or device.is_past_slo(sim, request.duration_s))
+    ended.latency_s = sim.env.constants.deadline_s if is_given_up else request.duration_s
+    ended.miss = device.is_miss(sim, request)
     ended.joules = request.joules
     ended.uplink_bytes = request.uplink_bytes
     ended.is_answered = request.is_answered
@@ -340,7 +341,7 @@ def _find_stop_reasons(sim: SimState) -> int:
 
     Each list needs room for all that one pass of the loop can add. At worst, a node sends a Work or
     a Cancel for each attempt, a device starts an attempt for each open request, or a request gets
-    an option for each route and a backup.
+    an option for each route, a backup, and its attempt as late work.
     """
     env = sim.env
     reasons = (
@@ -349,7 +350,7 @@ def _find_stop_reasons(sim: SimState) -> int:
         else 0
     )
     reasons |= (
-        MORE_ATTEMPTS if env.num_attempts + env.constants.most_routes >= len(sim.attempts) else 0
+        MORE_ATTEMPTS if env.num_attempts + env.constants.most_routes + 2 > len(sim.attempts) else 0
     )
     reasons |= MORE_REQUESTS if env.num_places == len(sim.requests) else 0
     reasons |= MORE_JOBS if env.most_jobs + env.most_open >= len(sim.jobs[0]) else 0
@@ -383,6 +384,7 @@ def _plan(sim: SimState, node: int) -> None:
         if node < len(sim.devices)
         else sim.nodes[node].expires_at_s
     )
+    tick_at_s = min(tick_at_s, sim.nodes[node].late_at_s)
     for hop in hops.list_node_hops(sim, node):
         tick_at_s = min(tick_at_s, heartbeat.find_next_tick_at_s(sim.hops[hop].heartbeat))
 
@@ -449,6 +451,7 @@ def _on_tick(sim: SimState, node: int) -> None:
     is_device = node < len(sim.devices)
     if is_device:
         device.expire(sim, node)
+        device.count_overdue(sim, node)
         device.set_rest(sim, node)
     elif sim.nodes[node].expires_at_s <= sim.env.now_s:
         servers.expire(sim, node)

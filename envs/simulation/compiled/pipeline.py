@@ -43,29 +43,27 @@ def start(sim: SimState, attempt: SimulatedAttempt) -> None:
         send(sim, attempt)
         return
 
-    remainder_s = attempt.estimate.remainder_s
-    work_s = attempts.compute_work_s(sim, attempt)
-    if workers.offer_job(
-        sim,
-        attempt.node,
-        attempt.place,
-        work_s,
-        attempts.expect_work_s(sim, attempt),
-        attempt.due_at_s,
-        remainder_s,
-    ):
+    if workers.offer_attempt(sim, attempt):
         _bind(sim, attempt, LOCAL)
     else:
         end(sim, attempt, REFUSAL)
 
 
 def start_next(sim: SimState, node: int) -> None:
-    """Give the idle workers their next jobs, and refuse the attempts that have waited too long."""
+    """Give the idle workers their next jobs, and preempt late work.
+
+    It refuses the attempts that have waited too long.
+    """
     queue = sim.nodes[node]
-    while queue.num_waiting and queue.num_running < queue.cores:
+    has_waiting = queue.num_waiting > 0 or queue.first_late != NONE
+    while (queue.num_waiting or queue.first_late != NONE) and queue.num_running < queue.cores:
         dropped = workers.start_or_drop(sim, node)
         if dropped != NONE:
             end(sim, sim.attempts[dropped], REFUSAL)
+
+    is_due = has_waiting or sim.env.now_s >= queue.late_at_s
+    if is_due and sim.env.constants.grace_s:
+        workers.preempt_late(sim, node)
 
 
 def on_computed(sim: SimState, attempt: SimulatedAttempt) -> None:
@@ -132,11 +130,11 @@ def send(sim: SimState, attempt: SimulatedAttempt) -> None:
     request = sim.requests[attempt.request]
     hops.forget_transfer(sim, attempt.hop, request.arrival)  # of an earlier attempt
     estimate = attempt.estimate
-    transfer = hops.add_transfer(
-        sim, attempt.hop, request.arrival, num_bytes, estimate.expected_at_s
-    )
+    reply_at_s = math.inf if attempt.is_late else estimate.expected_at_s
+    transfer = hops.add_transfer(sim, attempt.hop, request.arrival, num_bytes, reply_at_s)
     work = hops.send_up(sim, attempt.hop, WORK, request.place, num_bytes)
     work.attempt = attempt.place
+    attempt.was_sent_late = attempt.is_late
     slack_s = left_s - round_trip_s - estimate.upstream_s
     work.time_s = link_estimate.convert_deadline_s(
         link, attempt.due_at_s, estimate.response_s, slack_s
@@ -145,7 +143,7 @@ def send(sim: SimState, attempt: SimulatedAttempt) -> None:
     if attempt.tier == DEVICE:
         constants = sim.env.constants
         transfer.budget_s = constants.deadline_s - estimate.local_s - estimate.upstream_s
-        transfer.num_in_flight = hops.count_attempts(sim, hop)
+        transfer.num_in_flight = 0 if attempt.is_late else hops.count_attempts(sim, hop)
         request.uplink_bytes += num_bytes
         request.joules += (
             constants.sending_joules_per_byte * num_bytes + constants.sending_watts * sending_s
@@ -217,7 +215,7 @@ def cancel(sim: SimState, attempt: SimulatedAttempt) -> None:
 
 
 def _note_end(sim: SimState, attempt: SimulatedAttempt, has_response: bool) -> None:
-    if not sim.hops[attempt.hop].heartbeat.is_reachable:
+    if attempt.is_late or not sim.hops[attempt.hop].heartbeat.is_reachable:
         return
     late_s = sim.env.now_s - attempt.estimate.expected_at_s
     state = sim.hops[attempt.hop].estimate.congestion

@@ -37,7 +37,7 @@ class EndedQuantities:
         wrong = self._setup.predictions.get_errors(
             self._ended["final_path"], self._ended["example"]
         )
-        return np.maximum(wrong, self.miss)
+        return np.maximum(wrong, ~self._ended["is_answered"])
 
     @property
     def energy_joules(self) -> np.ndarray:

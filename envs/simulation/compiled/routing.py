@@ -29,9 +29,14 @@ from drlctl.runtime.transport.link_rates import FLOOR_BYTES_PER_S
 
 
 def choose(sim: SimState, request: SimulatedRequest) -> None:
-    """Give a request its route, before it is observed."""
+    """Give a request its route, before it is observed and when it becomes late work."""
     node = sim.nodes[request.node]
     request.hop = _choose_best_hop(sim, request) if node.num_hops > 1 else node.first_hop
+
+
+def fit_to_route(sim: SimState, request: SimulatedRequest, path: int) -> int:
+    """An exit path on a request's route. On the direct one, the cloud does the edge's part too."""
+    return sim.demands[path].cloud_path if sim.hops[request.hop].leads_to_cloud else path
 
 
 def get_time_factor(sim: SimState, hop: Hop) -> float:

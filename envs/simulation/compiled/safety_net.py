@@ -23,6 +23,7 @@ from drlctl.envs.simulation.compiled.state import (
     SimulatedRequest,
 )
 from drlctl.runtime.core import reserve
+from drlctl.runtime.core.latency import OVERDUE_S
 from drlctl.runtime.core.reserve import ENCODING_DECAY, NO_CLAIM, RUNG_FACTOR, Claim
 
 # ---------------------------------------------------------------- the reserve
@@ -60,7 +61,8 @@ def _preempt(sim: SimState, new: SimulatedRequest) -> None:
         request = sim.requests[place]
         place = request.following
         job = attempts.find(sim, request.first_attempt, LOCAL)
-        if job == NONE or attempts.get_top(sim, sim.attempts[job]) > DEVICE:
+        has_begun_again = request.first_attempt != request.oldest_attempt  # without its claim
+        if job == NONE or has_begun_again or attempts.get_top(sim, sim.attempts[job]) > DEVICE:
             continue
 
         _collect_claims(sim, new.node, NONE)
@@ -119,7 +121,7 @@ def leaves_reserve(sim: SimState, attempt: SimulatedAttempt) -> bool:
     request = sim.requests[attempt.request]
     if _is_on_device(sim, request):
         return False
-    if not sim.devices[request.node].num_insured:
+    if request.is_late or not sim.devices[request.node].num_insured:
         return True
 
     demand = sim.demands[attempt.path]
@@ -213,6 +215,8 @@ def choose_risk_at_s(sim: SimState, request: SimulatedRequest, attempt: Simulate
         return now_s if request.is_insured else math.inf
     if sim.env.constants.is_pinned:
         return max(now_s, request.arrival_s + sim.env.constants.pin_timeout_s)
+    if request.is_late and sim.env.constants.may_degrade:
+        return now_s + reserve.OVERDUE * (attempt.estimate.expected_at_s - now_s) + OVERDUE_S
 
     hop = sim.hops[attempt.hop]
     is_contended = hop.estimate.congestion.window < math.inf and hop.upstream_report.num_others > 0
@@ -277,8 +281,9 @@ def pick(sim: SimState, node: int) -> int:
 
 def _pick_claim(sim: SimState, node: int) -> int:
     _collect_claims(sim, node, NONE)
-    queue = sim.nodes[node]
-    return reserve.pick_claim(get_claims(sim, node), queue.cores, queue.num_wanted, sim.env.now_s)
+    cores = sim.nodes[node].cores
+    num_jobs = workers.count_due_after(sim, node, -math.inf)
+    return reserve.pick_claim(get_claims(sim, node), cores, num_jobs, sim.env.now_s)
 
 
 def _release_overbooked(sim: SimState, node: int) -> bool:
@@ -305,7 +310,12 @@ def choose_backup_path(sim: SimState, request: SimulatedRequest) -> int:
     now_s = sim.env.now_s
     _time_rungs(sim, request)
     wait_s = workers.estimate_wait_s(sim, request.node, request.due_at_s)
-    if request.is_insured:
+    if request.is_late:
+        wait_s += workers.estimate_late_s(sim, request.node)
+
+    if request.is_late and sim.env.constants.may_degrade:
+        index = len(sim.rungs) - 1
+    elif request.is_insured:
         state = sim.devices[request.node].net
         available_s = find_spare_s(sim, request) - wait_s
         index = reserve.choose_insured_rung(
@@ -350,7 +360,7 @@ def awaits_better(sim: SimState, request: SimulatedRequest) -> bool:
     kept = sim.demands[sim.attempts[request.kept].path]
     if not (sim.env.constants.may_degrade and kept.is_lossy):
         return False
-    if sim.env.now_s >= _find_last_delivery_s(sim, request):
+    if request.is_late or sim.env.now_s >= _find_last_delivery_s(sim, request):
         return False
 
     place = request.first_attempt

@@ -27,7 +27,7 @@ from drlctl.envs.simulation.compiled.state import (
 from drlctl.envs.workload import BACKGROUND_BUDGET_S
 from drlctl.runtime.core.peers import contention, link_estimate
 from drlctl.runtime.core.peers.connection import PROBE_WIRE_BYTES
-from drlctl.runtime.core.peers.downstream import SHORTEST_COUNT
+from drlctl.runtime.core.peers.downstream import SERVED_S, SHORTEST_COUNT
 
 
 def on_work(sim: SimState, event: ScheduledEvent) -> None:
@@ -46,27 +46,37 @@ def on_work(sim: SimState, event: ScheduledEvent) -> None:
     attempt.video_bytes = sender.video_bytes
     sender.upstream = attempt.place
     attempt.due_at_s = event.time_s
-    server.expires_at_s = min(server.expires_at_s, max(event.at_s, attempt.due_at_s))
+    attempt.is_late = sender.was_sent_late
+    attempt.expires_at_s = event.time_s + (0.0 if attempt.is_late else sim.env.constants.grace_s)
+    server.expires_at_s = min(server.expires_at_s, max(event.at_s, attempt.expires_at_s))
     _note_arrival(sim, hop, attempt)
+    if not attempt.is_late:
+        _count_load(sim, hop, attempt)
 
-    # Count the work and the job twice: for the server, and for this hop. `on_ping` finds the part
-    # of the other senders from both.
-    demand = sim.demands[attempt.path]
+    attempt.estimate.remainder_s = 0.0
+    if attempts.get_top(sim, attempt) > server.tier:
+        estimator.update(sim, attempt, estimator.NOTHING_AHEAD)
+    pipeline.start(sim, attempt)
+
+
+def _count_load(sim: SimState, hop: Hop, attempt: SimulatedAttempt) -> None:
+    """Count an attempt's work and its job twice: for the server, and for the hop.
+
+    `on_ping` finds the part of the other senders from both.
+    """
+    now_s = sim.env.now_s
+    server = sim.nodes[hop.upper]
     load_s = (
-        workers.estimate_slowdown(server, event.at_s)
+        workers.estimate_slowdown(server, now_s)
         * server.time_factor
-        * demand.reference_s[server.tier]
+        * sim.demands[attempt.path].reference_s[server.tier]
         / server.cores
     )
     server.offered_s += load_s
     hop.counted_s += load_s
     stay_s = workers.estimate_wait_s(sim, hop.upper, math.inf) + load_s if load_s else 0.0
-    contention.add_job(server.jobs, stay_s, event.at_s)
-    contention.add_job(hop.upstream_jobs, stay_s, event.at_s)
-    attempt.estimate.remainder_s = 0.0
-    if demand.top > server.tier:
-        estimator.update(sim, attempt, estimator.NOTHING_AHEAD)
-    pipeline.start(sim, attempt)
+    contention.add_job(server.jobs, stay_s, now_s)
+    contention.add_job(hop.upstream_jobs, stay_s, now_s)
 
 
 def _note_arrival(sim: SimState, hop: Hop, attempt: SimulatedAttempt) -> None:
@@ -88,7 +98,7 @@ def on_background(sim: SimState, edge: int) -> None:
     env.next_background += 1
     work_s = env.constants.background_s * server.time_factor
     server.offered_s += workers.estimate_slowdown(server, env.now_s) * work_s / server.cores
-    workers.offer_job(sim, edge, NONE, work_s, work_s, env.now_s + BACKGROUND_BUDGET_S, 0.0)
+    workers.offer_background(sim, edge, work_s, env.now_s + BACKGROUND_BUDGET_S)
 
 
 def on_cancel(sim: SimState, event: ScheduledEvent) -> None:
@@ -107,17 +117,20 @@ def expire(sim: SimState, node: int) -> None:
         attempt = sim.attempts[place]
         if attempt.node != node or not pipeline.is_running(attempt):
             continue
-        if attempt.due_at_s <= sim.env.now_s:
+        if attempt.expires_at_s <= sim.env.now_s:
             pipeline.cancel(sim, attempt)
             pipeline.end(sim, attempt, REFUSAL)
         else:
-            server.expires_at_s = min(server.expires_at_s, attempt.due_at_s)
+            server.expires_at_s = min(server.expires_at_s, attempt.expires_at_s)
 
 
 def reply(sim: SimState, attempt: SimulatedAttempt) -> None:
     """Tell the sender how an attempt has ended."""
     num_bytes = sim.env.constants.result_bytes if attempt.end == RESULT else 0
     index = sim.attempts[attempt.downstream].hop
+    if attempt.end == RESULT and not attempt.is_late and sim.env.now_s <= attempt.due_at_s:
+        workers.note_served(sim.nodes[attempt.node], index, sim.env.now_s)
+
     message = _send_with_receipt(sim, index, attempt.end, attempt.request, num_bytes)
     message.attempt = attempt.downstream
     release(sim, attempt.request)
@@ -148,6 +161,8 @@ def on_ping(sim: SimState, event: ScheduledEvent) -> None:
     pong.transfer = event.transfer
     pong.time_s = event.time_s  # when the ping was sent
     pong.was_alone = event.was_alone
+    served_at_s = server.other_served_at_s if server.served_hop == event.hop else server.served_at_s
+    pong.serves_others = now_s - served_at_s < SERVED_S
     hop = sim.hops[event.hop]
     pong.upstream_report.mean_jobs = contention.compute_mean_jobs(server.jobs, now_s)
     pong.upstream_report.others_share = contention.compute_others_share(

@@ -157,6 +157,7 @@ def _build_constants(
     video = scenario.workload.inputs.video
     return Constants(
         deadline_s=scenario.workload.deadline_s,
+        grace_s=scenario.workload.grace_s,
         requests_per_device=scenario.workload.num_requests,
         base_s=profile.overheads.base_s,
         max_in_flight=topology.max_in_flight,

@@ -21,6 +21,7 @@ from typing import Annotated, Any, NamedTuple, get_args, get_origin, get_type_hi
 import numpy as np
 
 from drlctl.runtime.core.accounts import Accounts
+from drlctl.runtime.core.device.late_throttle import LateThrottle
 from drlctl.runtime.core.latency import Estimate
 from drlctl.runtime.core.peers.contention import NodeCount, RecentJobs
 from drlctl.runtime.core.peers.heartbeat import Heartbeat
@@ -77,6 +78,8 @@ class Constants:
     """The constants of a simulation, from the scenario and the profile."""
 
     deadline_s: float
+    grace_s: float
+    """Time from a request's deadline to its timeout; 0 if deadlines are hard."""
     requests_per_device: int
     base_s: float
     """Time from an observation to its decision."""
@@ -202,10 +205,19 @@ class SimulatedRequest:
     """Time since the previous arrival on its device."""
     more_bytes: float
     due_at_s: float
+    expires_at_s: float
+    is_late: bool
+    """These three are fields of `Request` (runtime/core/request.py)."""
+    is_counted: bool
+    """Whether the device's accounts have it as a miss, although it has not ended."""
+    step_path: int
+    """The exit path of its step's decision, which its late work follows too."""
     exit_path: int
-    """That of its decision; NONE until the agent has decided."""
+    """The same on its route; NONE until the agent has decided."""
     first_attempt: int
     """The attempt that follows the decision; NONE until the device has the decision."""
+    oldest_attempt: int
+    """It differs from `first_attempt` once the request has begun again as late work."""
     newest_attempt: int
     last_attempt: int
     """The attempt that has answered, or else the one that has started last."""
@@ -253,6 +265,13 @@ class SimulatedAttempt:
     has_reply: bool
     more_bytes: float
     due_at_s: float
+    expires_at_s: float
+    is_late: bool
+    """These three are those of its request, as its own node knows them."""
+    was_sent_late: bool
+    """Whether its Work is late work."""
+    next_late: int
+    """The next attempt whose job waits as late work on its node."""
     busy_s: float
     """Time that a worker has spent on it."""
     acknowledged_at_s: float
@@ -282,7 +301,7 @@ class EndedRequest:
     """The exit path of its last attempt, or else the decided one."""
     duration_s: float
     latency_s: float
-    """`duration_s` if the request was answered, else the deadline."""
+    """`duration_s`, but at least the deadline if the request was not answered."""
     miss: float
     joules: float
     uplink_bytes: float
@@ -307,8 +326,13 @@ class QueuedJob:
     expires_at_s: float
     due_at_s: float
     """The deadline, less the time that the request needs after this job."""
+    late_at_s: float
+    """When it becomes late work if it runs; infinite with a hard deadline."""
     updates_slowdown: bool
-    is_cancelled: bool
+    is_stopping: bool
+    """Whether it ends now, being cancelled or preempted. A preempted job has an attempt."""
+    gives_way: bool
+    """Whether it stops as soon as another job needs its worker."""
     started_at_s: float
     done_at_s: float
 
@@ -318,7 +342,7 @@ class NodeWorkers:
     """The workers of a node.
 
     Its jobs are a ring in `SimState.jobs`: those that run are before `first`, and those that wait
-    from there on.
+    from there on. Late work waits apart, and is in the ring only while it runs.
     """
 
     tier: int
@@ -341,7 +365,11 @@ class NodeWorkers:
     num_running: int = 0
     num_waiting: int = 0
     num_wanted: int = 0
-    """Jobs that wait or run, and are not cancelled."""
+    """Jobs that wait or run, also as late work, and are not cancelled."""
+    first_late: int = NONE
+    """The attempts whose jobs wait as late work, linked by `next_late`."""
+    late_at_s: float = math.inf
+    """When the next running job becomes late work."""
     waiting_s: float = 0.0
     """The expected duration of the jobs that wait."""
     slowdown: float = 1.0
@@ -354,6 +382,11 @@ class NodeWorkers:
     """When the next job ends."""
     offered_s: float = 0.0
     """All work so far that other nodes and users have offered, for each core."""
+    served_hop: int = NONE
+    served_at_s: float = -math.inf
+    """The hop of a server's last response that was on time, and when. NONE is another user."""
+    other_served_at_s: float = -math.inf
+    """When it last answered any other sender on time."""
 
 
 @dataclass(slots=True)
@@ -418,6 +451,8 @@ class ScheduledEvent:
 
     Only the payloads of its sender count.
     """
+    serves_others: bool
+    """For a pong: whether the server has lately answered another sender on time."""
     is_echoed: bool
     """For a probe: whether its pong carries a payload too."""
     down_bytes: int
@@ -482,6 +517,8 @@ class Hop:
     """When the report in `queue` arrived."""
     upstream_report: UpstreamReport = field(default_factory=UpstreamReport)
     pong_at_s: float = 0.0
+    contended_at_s: float = -math.inf
+    """When a ping last waited behind other senders, while the server answered others on time."""
 
     route: Route = field(default_factory=Route)
     """For a device's hop, the state of its route at the device's last choice of a route."""
@@ -563,6 +600,9 @@ class DeviceState:
     first_open: int = NONE
     """The place of the oldest open request. `SimulatedRequest.following` leads to the others."""
     num_queued: int = 0
+    num_queued_late: int = 0
+    """The part of `num_queued` that is late work."""
+    throttle: LateThrottle = field(default_factory=LateThrottle)
     num_questions: int = 0
     retry_at_s: float = math.inf
     """When a link will have room for a waiting attempt."""

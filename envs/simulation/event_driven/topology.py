@@ -31,8 +31,8 @@ def build_simulated_nodes(
         tier = config.tier
         machine = build_machine(config, _build_dependencies(constants, tier))
         if tier == "device":
-            # Audits are late work. The compiled simulator has none, and must give the same episodes
-            # wherever it can run.
+            # The compiled simulator has no audits, and with hard deadlines it must give the same
+            # episodes.
             machine.node.get_feature(Auditor).is_on = constants.scenario.workload.soft_slo
         links = EmulatedLinks(config, overheads_s, shared_links)
         nodes[config.name] = SimulatedNode(

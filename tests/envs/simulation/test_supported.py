@@ -59,7 +59,6 @@ BY_EVENTS: tuple[tuple[dict[str, Any], str], ...] = (
         },
         "edge.max_waiting",
     ),
-    ({"workload": WorkloadConfig(soft_slo=True)}, "workload.soft_slo"),
 )
 
 NOT_MODELLED: tuple[tuple[dict[str, Any], str], ...] = (
@@ -68,6 +67,10 @@ NOT_MODELLED: tuple[tuple[dict[str, Any], str], ...] = (
         "workload.inputs.perturbation",
     ),
     ({"codecs": ("int8",)}, "codecs"),
+    (
+        {"workload": WorkloadConfig(soft_slo=True), "lossy": LossyConfig(under_pressure=("all",))},
+        "lossy.under_pressure",
+    ),
 )
 
 KNOWN: tuple[dict[str, Any], ...] = (
@@ -82,6 +85,7 @@ KNOWN: tuple[dict[str, Any], ...] = (
     {"topology": Topology(edge=TierConfig(max_waiting=40), max_in_flight=32)},
     {"topology": Topology(edge=TierConfig(batching=BatchingConfig(max_hold_s=0.1)))},
     {"codecs": ("identity+zstd",)},
+    {"workload": WorkloadConfig(soft_slo=True)},
     {"lossy": LossyConfig(always=("all", "confident-exits"))},
 )
 

@@ -5,6 +5,7 @@ everything.
 from __future__ import annotations
 
 import json
+import math
 import os
 from collections.abc import Callable, Iterable, Sequence
 from pathlib import Path
@@ -28,6 +29,7 @@ from drlctl.runtime.core.routes import ROUTINGS
 from drlctl.runtime.core.topology import DeviceGroup, EdgeGroup, LinkConfig, TierConfig
 from drlctl.runtime.messages import Decision, Outcome
 from drlctl.runtime.messages.goals import Goals
+from drlctl.runtime.node.features import audits
 from drlctl.runtime.node.features.reports import summarise_outcome
 from drlctl.runtime.profiling.profile import Cores, Profile, SpeedTrace
 from drlctl.runtime.transport.link_rates import CellularRate, ConstantRate, TraceRate, draw_trace
@@ -119,6 +121,20 @@ def shortened(scenario: Scenario) -> Scenario:
     )
 
 
+def soften(scenario: Scenario, timeout_s: float) -> Scenario:
+    """The scenario with a soft SLO.
+
+    The pauses of late work are whole seconds. If they were multiples of the heartbeats' period,
+    rounding would decide which of the two comes first.
+    """
+    period_s = 1.037 * scenario.topology.telemetry_period_s
+    return msgspec.structs.replace(
+        scenario,
+        workload=msgspec.structs.replace(scenario.workload, soft_slo=True, timeout_s=timeout_s),
+        topology=msgspec.structs.replace(scenario.topology, telemetry_period_s=period_s),
+    )
+
+
 def check_observed(ours: np.ndarray, by_nodes: np.ndarray, unlike: tuple[str, ...]) -> None:
     """Check that each field agrees in at least 98 % of the observations."""
     agree = np.isclose(ours, by_nodes, rtol=1e-2, atol=1e-6)
@@ -152,6 +168,68 @@ def test_it_is_exact(name: str) -> None:
     if not scenario.topology.uplink.emulated:  # `with_free_results` changes emulated links only
         profile = msgspec.structs.replace(profile, result_bytes=0)
     check(scenario, profile, list_valid_decisions(profile))
+
+
+SOFT = {
+    **{name: (scenario, 30.0) for name, scenario in profiled_scenarios().items()},
+    "overload with timeouts": (profiled_scenarios()["overload"], 1.5),
+    "outages with timeouts": (profiled_scenarios()["outages and loss"], 0.6),
+    "an SLO that few can meet": (changed(workload__deadline_s=0.05), 2.0),
+    "a goal": (changed(goals=Goals(in_time=0.9, period_s=5.0)), 30.0),
+}
+"""Name -> a scenario, and the timeout of its requests."""
+
+
+@pytest.mark.parametrize(
+    "name",
+    long_except(
+        SOFT,
+        "overload",
+        "few in flight",
+        "several cores",
+        "outages and loss",
+        "overload with timeouts",
+        "a goal",
+    ),
+)
+def test_it_is_exact_with_a_soft_slo(name: str) -> None:
+    """Both simulators make the same requests late work, and end them at the same times."""
+    scenario = soften(*SOFT[name])
+    profile = make_profile(scenario)
+    if not scenario.topology.uplink.emulated:
+        profile = msgspec.structs.replace(profile, result_bytes=0)
+
+    outcomes = check(scenario, profile, list_valid_decisions(profile))
+    statuses = {outcome.status for outcome in outcomes}
+    assert statuses != {"ok"} or scenario.workload.rate_per_s < 2
+    assert statuses > {"ok", "late"} or "timeouts" not in name
+
+
+def test_it_is_exact_when_slow_jobs_are_preempted() -> None:
+    """Machines that are suddenly slow still compute requests after their deadlines."""
+    scenario = soften(changed(), 30.0)
+    factors = (1.0, 3.0, 1.0), (0.5, 1.0, 2.0), (6.0, 0.7, 90.0), (1.0, 40.0, 1.0)
+    profile = msgspec.structs.replace(
+        make_profile(scenario), speed_trace=SpeedTrace(factors, 0.217)
+    )
+    outcomes = check(scenario, profile, list_valid_decisions(profile))
+    assert sum(outcome.status == "late" for outcome in outcomes) >= 10
+
+
+def test_both_count_late_work_as_a_miss_before_it_ends() -> None:
+    """The price of a miss, which the goal sets, is the same in each observation."""
+    scenario = with_free_results(shortened(soften(*SOFT["a goal"])))
+    profile = without_overheads(make_profile(scenario))
+    decisions = list_valid_decisions(profile)
+    prices = []
+    for simulator in (VectorSim, EventSim):
+        sim = simulator(scenario, profile, NUM_ENVS, decisions=decisions, pool_size=1)
+        sim.reset(SEEDS)
+        actions = random_actions(len(decisions), NUM_REQUESTS - 1)
+        prices.append([sim.step(row).raw.prices for row in actions][NUM_REQUESTS // 2 :])
+
+    np.testing.assert_allclose(*prices, rtol=1e-6)
+    assert np.ptp(np.array(prices[0])[:, 0]) > 0
 
 
 def test_it_is_exact_with_varying_speeds() -> None:
@@ -209,11 +287,18 @@ DEGRADING = {
 
 
 @pytest.mark.parametrize("name", long_except(DEGRADING, "outages", "bursts", "waivers"))
-def test_it_is_exact_with_a_safety_net(name: str) -> None:
-    """Both simulators insure the same requests, and give them the same backups."""
+@pytest.mark.parametrize("slo", ["hard", "soft"])
+def test_it_is_exact_with_a_safety_net(
+    name: str, slo: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Without audits, both simulators insure the same requests, and give them the same backups."""
+    monkeypatch.setattr(audits, "SAMPLED_SHARE", 0.0)
+    monkeypatch.setattr(audits, "URGENT_AFTER", math.inf)
     techniques = Techniques(codecs=("identity", "int8+zstd"), image_codecs=("webp30",))
     camera = {"workload__rate_per_s": 10.0, "workload__deadline_s": 0.3, "lossy": MAY_DEGRADE}
     scenario = with_techniques(changed(**camera | DEGRADING[name]), techniques)
+    if slo == "soft":
+        scenario = soften(scenario, 30.0)
     profile = with_files(make_rich_profile(scenario))
     outcomes = check(scenario, profile, list_valid_decisions(profile, techniques))
     assert sum(outcome.first_decision is not None for outcome in outcomes) >= 10
@@ -259,6 +344,12 @@ def test_it_is_exact_with_a_training_job(make: Callable[[], Scenario], job: Trai
     scenario = make()
     profile = make_profile(scenario)
     check(*with_job(scenario, profile, job), list_valid_decisions(profile))
+
+
+def test_it_is_exact_with_a_training_job_and_a_soft_slo() -> None:
+    scenario = soften(varying(), 30.0)
+    profile = make_profile(scenario)
+    check(*with_job(scenario, profile, JOB), list_valid_decisions(profile))
 
 
 TREND_ROWS = slice(ROW["mean_neighbours_load"], ROW["recent_gap_s"] + 1)
@@ -320,6 +411,9 @@ FLEETS = {
         "topology__cloud_uplink": OWN_LINK,
         "topology__routing": "round-robin",
     },
+    "an overloaded cell": {
+        "topology__devices": {"phone": DeviceGroup(count=6, time_factor=4.0, per_cell=6)},
+    },
     "unequal devices in cells": {"topology__edges": UNEQUAL, "topology__devices": IN_CELLS},
 }
 
@@ -332,12 +426,16 @@ FLEETS = {
         "failover to other edges",
         "edges and the cloud in turn",
         "unequal devices in cells",
+        "an overloaded cell",
     ),
 )
-def test_it_is_exact_with_several_devices(name: str) -> None:
+@pytest.mark.parametrize("slo", ["hard", "soft"])
+def test_it_is_exact_with_several_devices(name: str, slo: str) -> None:
     scenario = with_free_results(
         changed(workload__num_requests=40, workload__rate_per_s=8.0, **FLEETS[name])
     )
+    if slo == "soft":
+        scenario = soften(scenario, 3.0)
     profile = without_overheads(make_profile(scenario))
     decisions = list_valid_decisions(profile)
     costs, observed, contention = [], [], {VectorSim: [], EventSim: []}
@@ -444,6 +542,14 @@ def test_both_agree_on_the_prices_of_a_crowd() -> None:
             raw, total = step.raw, total - step.reward.mean()
         costs.append(total)
     assert costs[0] == pytest.approx(costs[1], rel=0.03)
+
+
+@pytest.mark.long
+def test_audits_hardly_change_the_cost_with_a_soft_slo() -> None:
+    """Only the event-driven simulator has them."""
+    scenario = load_scenario("camera", settings=["workload.soft_slo=true"])
+    compiled, by_nodes = mean_costs(*resolve(scenario, None), num_episodes=12)
+    assert compiled == pytest.approx(by_nodes, rel=0.02)
 
 
 @pytest.mark.long
