@@ -25,7 +25,7 @@ from drlctl.envs.cost.predictor import Predictor
 from drlctl.envs.cost.ranges import compute_median_rate
 from drlctl.envs.lossy import DEFAULT_CODECS
 from drlctl.envs.observation_batch import RawState
-from drlctl.envs.scenario import LONGER_KEYS, Scenario
+from drlctl.envs.scenario import LONGER_KEYS, SOFT_SLO_KEY, Scenario
 from drlctl.runtime.artifacts.losses import FINE_WEBP, Evidence, select_image_codecs
 from drlctl.runtime.core.topology import TierConfig
 from drlctl.runtime.errors import InvalidConfig, InvalidDecision, InvalidProfile
@@ -144,7 +144,8 @@ def describe_stretch(scenario: Scenario, chosen: Scenario) -> list[str]:
         return []
 
     load = chosen.workload
-    kept = f"; not stretched: {', '.join(chosen.fixed_keys)}" if chosen.fixed_keys else ""
+    fixed_keys = [key for key in chosen.fixed_keys if key != SOFT_SLO_KEY]
+    kept = f"; not stretched: {', '.join(fixed_keys)}" if fixed_keys else ""
     return [
         (
             f"{chosen.model!r} is slower than the model that scenario {scenario.name!r} is written"

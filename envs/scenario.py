@@ -62,6 +62,7 @@ SMALLER_KEYS = (
     "objective.energy_per_joule",
 )
 """The keys that it divides by its factor."""
+SOFT_SLO_KEY = "workload.soft_slo"
 
 
 class Techniques(NamedTuple):
@@ -262,7 +263,7 @@ class Scenario(Config, kw_only=True):
     site: SiteConfig = SiteConfig()
     """Discovery and traces."""
     fixed_keys: DerivedNames = ()
-    """The keys that `stretch` leaves alone, because the user's file or options have set them."""
+    """The keys that the user has set, so that `stretch` and `soften_slo` leave them alone."""
 
     def __post_init__(self) -> None:
         super().__post_init__()
@@ -418,6 +419,21 @@ class Scenario(Config, kw_only=True):
         """
         others = tuple(name for name in self.other_models if name != model)
         return replace(self, model=model, other_models=others)
+
+    def soften_slo(self) -> Scenario:
+        """Make a copy with a site's kind of SLO, unless your own file or `settings` choose one.
+
+        That kind is soft, if the timeout is longer than the SLO.
+
+        Example:
+            >>> import drlctl
+            >>> drlctl.load_scenario("congested").soften_slo().workload.soft_slo
+            True
+        """
+        workload = self.workload
+        if SOFT_SLO_KEY in self.fixed_keys or workload.timeout_s <= workload.deadline_s:
+            return self
+        return replace(self, workload=replace(workload, soft_slo=True))
 
     def stretch(self, factor: float) -> Scenario:
         """Make a copy for a slower model.
@@ -631,10 +647,10 @@ def _apply_changes(scenario: Scenario, changes: Sequence[dict[str, Any]], origin
 
 
 def _fix_keys(scenario: Scenario, *given: dict[str, Any]) -> Scenario:
-    """Protect the values in these tables, which the user has written, from being stretched."""
+    """Protect the values in these tables, which the user has written, from being adapted."""
     keys = [
         key
-        for key in (*LONGER_KEYS, *SMALLER_KEYS)
+        for key in (*LONGER_KEYS, *SMALLER_KEYS, SOFT_SLO_KEY)
         if key in scenario.fixed_keys or any(_has_key(tables, key) for tables in given)
     ]
     return replace(scenario, fixed_keys=tuple(keys))

@@ -71,7 +71,10 @@ class WorkloadConfig(Config, kw_only=True):
     arrivals_from_start: bool = False
     """Whether every episode begins at the first line of `arrivals`."""
     soft_slo: bool = False
-    """Whether episodes deliver late responses until `timeout_s`, as a site always does."""
+    """Whether episodes deliver late responses until `timeout_s`, as a site always does.
+
+    Unless you set it, it is true in `drlctl train` and in the simulation of a site.
+    """
 
     def __post_init__(self) -> None:
         super().__post_init__()

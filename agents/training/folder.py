@@ -76,6 +76,20 @@ def read_curve(path: Path) -> list[CurvePoint]:
     return points
 
 
+def began_with_hard_deadlines(path: Path) -> bool:
+    """Whether a run.json exists, and its scenario has no soft SLO. Raises InvalidInput."""
+    if not path.exists():
+        return False
+    stored = read_json(path, dict[str, Any], "the arguments of a training")
+    return not _decode_stored_scenario(stored, path).workload.soft_slo
+
+
+def _decode_stored_scenario(stored: dict[str, Any], path: Path) -> Scenario:
+    tables = translate_renamed_keys(stored.get("scenario", {}))
+    tables.pop("fixed_keys", None)  # they no longer matter, because the scenario is stretched
+    return decode_scenario(tables, str(path))
+
+
 def _decode_config(stored: object, kind: type[PPOConfig | DQNConfig], path: Path) -> object:
     try:
         return msgspec.convert(stored, kind)
@@ -117,10 +131,8 @@ class TrainingFolder:
         """Raise InvalidInput if the folder's run began with settings that train differently."""
         path = self.path / RUN_NAME
         stored = read_json(path, dict[str, Any], "the arguments of a training")
-        tables = translate_renamed_keys(stored.get("scenario", {}))
-        tables.pop("fixed_keys", None)  # they no longer matter, because the scenario is stretched
         # Decode the settings, so that absent keys compare as their defaults.
-        stored["scenario"] = decode_scenario(tables, str(path))
+        stored["scenario"] = _decode_stored_scenario(stored, path)
         if stored.get("algo") == request.algo:
             stored["config"] = _decode_config(stored.get("config"), type(request.config), path)
 

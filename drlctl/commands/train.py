@@ -119,7 +119,8 @@ def command(
 
     The best policy so far is kept as OUT/bundle, for `drlctl evaluate`, `up` and `release`; with
     --seeds, as OUT/seed-0/bundle and so on. A model without a profile is measured first.
-    `--set training.settings.learning_rate=1e-3` changes a hyperparameter.
+    `--set training.settings.learning_rate=1e-3` changes a hyperparameter. The SLO is soft, as on a
+    site; `--set workload.soft_slo=false` trains for hard deadlines.
 
     With --site, it trains for MODEL, or else the site's first model, and saves the simulated site
     as OUT/scenario.toml. It offers only a policy that beats the one in use, if it can simulate
@@ -156,12 +157,13 @@ def command(
     from drlctl.workflows.profiles.profiling import ensure_pair
     from drlctl.workflows.profiles.recorded_scenario import keep_scenario
     from drlctl.workflows.site_tau import train_tau
-    from drlctl.workflows.training.policy_training import Training, train_seeds
+    from drlctl.workflows.training.policy_training import Training, choose_slo, train_seeds
 
     folder = _choose_folder(out, resume=resume, overwrite=overwrite)
     decisions = None  # the policy's candidates; None: the usual action set
     if measured_site is None:
         chosen, chosen_profile = ensure_pair(chosen, model, profile)
+        chosen = choose_slo(chosen, folder if resume else None)
         is_table = bool(chosen_profile.table)
         next_command = _suggest_command(scenario, settings, profile, is_table=is_table)
     else:

@@ -13,6 +13,7 @@ steps:
    (profiles/site_profile.py).
 4. Replay the nodes and links (profiles/recorded_scenario.py).
 5. Add the work of other models and devices as background load.
+6. Make the SLO soft, unless the recorded requests have hard deadlines of their own.
 
 A `Timeline` has the recorded requests of one device to one model. A `ProfiledScenario` is a
 scenario with its profile.
@@ -22,6 +23,7 @@ from __future__ import annotations
 
 import atexit
 import contextlib
+import math
 import shutil
 import tempfile
 import time
@@ -58,7 +60,7 @@ from drlctl.site.devices import SiteDevice, ask_status
 from drlctl.site.folder import get_measured_dir
 from drlctl.site.members import read_members
 from drlctl.site.releases import ReleaseFolder
-from drlctl.site.site_config import read_site_scenario
+from drlctl.site.site_config import read_limits, read_site_scenario
 from drlctl.workflows.profiles.recorded_scenario import (
     Timeline,
     leave_out_reuse,
@@ -257,23 +259,16 @@ def fit_site_scenario(
     scenario = replace(
         scenario, topology=replay_topology(scenario.topology, devices, usual, clouds, scratch)
     )
-    load = (
-        _estimate_other_load(recorded, devices, len(device_names))
-        / profile.machines["edge"].cores.number
-    )
-    # With one device, the load that the edge reports of others is in no record, so it is not
-    # counted twice.
-    if len(device_names) == 1:
-        load += fmean(
-            min(request.observation.neighbours_load, LARGEST_LOAD) for request in usual.requests
-        )
+    load = _estimate_edge_load(recorded, devices, usual, profile, len(device_names))
+    recorded_s = scenario.workload.deadline_s if is_recorded else None
+
     # The user's settings apply once more, so that they override what was fitted. The scenario has
     # no job, so its keys are left out.
-    without_job = [setting for setting in settings or () if not setting.startswith("job")]
     scenario = override_settings(
         replace(scenario, background=scale_background(scenario, profile, min(load, LARGEST_LOAD))),
-        without_job,
+        [setting for setting in settings or () if not setting.startswith("job")],
     )
+    scenario = _choose_slo(scenario, releases, recorded_s)
     if leave_out_reuse(described) != described:
         notices.append("caches and frame filters are left out: every request is computed")
     notices[:0] = _describe(scenario, profile, devices, load)
@@ -305,6 +300,20 @@ def read_timelines(site: Path) -> list[Timeline]:
                 timelines.append(Timeline(of_version))
     newest_s = max((one.requests[-1].at_s for one in timelines), default=0.0)
     return [one for one in timelines if one.requests[-1].at_s >= newest_s - STALE_S]
+
+
+def _choose_slo(scenario: Scenario, releases: ReleaseFolder, recorded_s: float | None) -> Scenario:
+    """The scenario with a soft SLO, unless the recorded requests have hard deadlines of their own.
+
+    They have if their usual deadline, `recorded_s`, is the SLO of no release.
+    """
+    slos_s = (
+        read_limits(stored.release.site_config).deadline_s
+        for stored in releases.read_intact(releases.numbers())
+    )
+    if recorded_s is None or any(math.isclose(slo_s, recorded_s) for slo_s in slos_s):
+        return scenario.soften_slo()
+    return scenario
 
 
 def _describe_sharing(scenario: Scenario) -> list[str]:
@@ -412,6 +421,26 @@ def _probe(site: Path, name: str, described: ProfiledScenario, model_dir: Path) 
     return Timeline(requests)
 
 
+def _estimate_edge_load(
+    recorded: Sequence[Timeline],
+    devices: Sequence[Timeline],
+    usual: Timeline,
+    profile: Profile,
+    num_members: int,
+) -> float:
+    """The share of an edge that others than the simulated `devices` use."""
+    num_cores = profile.machines["edge"].cores.number
+    load = _estimate_other_load(recorded, devices, num_members) / num_cores
+
+    # With one device, the load that the edge reports of others is in no record, so it is not
+    # counted twice.
+    if num_members == 1:
+        load += fmean(
+            min(request.observation.neighbours_load, LARGEST_LOAD) for request in usual.requests
+        )
+    return load
+
+
 def _estimate_other_load(
     recorded: Sequence[Timeline], simulated: Sequence[Timeline], num_devices: int
 ) -> float:
@@ -450,9 +479,10 @@ def _describe(
                 f" without a server for {link.outage_share:.1%} of the time"
             )
 
+    limit = "soft SLO" if workload.soft_slo else "hard deadline"
     lines.append(
         f"load: {compute_mean_rate_per_s(workload):.3g} requests/s of"
-        f" {profile.input_bytes / 1e3:,.1f} kB; deadline {workload.deadline_s:g} s; other models"
+        f" {profile.input_bytes / 1e3:,.1f} kB; {limit} {workload.deadline_s:g} s; other models"
         f" and devices use {load:.0%} of an edge"
     )
     return lines

@@ -13,7 +13,13 @@ import msgspec
 from msgspec.structs import replace
 
 from drlctl.agents.training.configs import Algorithm, DQNConfig, PPOConfig
-from drlctl.agents.training.folder import BUNDLE_NAME, CHECKPOINT_NAME, RUN_NAME, TAUS_NAME
+from drlctl.agents.training.folder import (
+    BUNDLE_NAME,
+    CHECKPOINT_NAME,
+    RUN_NAME,
+    TAUS_NAME,
+    began_with_hard_deadlines,
+)
 from drlctl.agents.training.train import train
 from drlctl.envs.scenario import Scenario
 from drlctl.experiments.output.report import Grid
@@ -106,6 +112,17 @@ def tabulate_seeds(results: Sequence[Trained]) -> Grid:
     ]
     header = ("seed", "learned", "queue price", "saved", "seconds", "bundle")
     return Grid(header=header, rows=tuple(rows), emphasised=costs.index(min(costs)))
+
+
+def choose_slo(scenario: Scenario, resumed: Path | None) -> Scenario:
+    """The scenario with a site's kind of SLO, or with that of the training in `resumed`.
+
+    Raises InvalidInput if that folder is damaged.
+    """
+    folders = (resumed, *resumed.glob("seed-*")) if resumed is not None else ()
+    if any(began_with_hard_deadlines(folder / RUN_NAME) for folder in folders):
+        return scenario
+    return scenario.soften_slo()
 
 
 def has_result(out: Path) -> bool:

@@ -147,7 +147,9 @@ def _list_periods(site: MeasuredSite, own_policies: Sequence[str] | None) -> lis
     whole = site.scenario_for_verdicts
     for (digest, has_drifted), requests in groups.items():
         deadline_s = float(np.clip(median(one.ended.deadline_s for one in requests), 1e-3, 60.0))
-        scenario = replace(whole, workload=replace(whole.workload, deadline_s=deadline_s))
+        is_soft = whole.workload.soft_slo and deadline_s < whole.workload.timeout_s
+        workload = replace(whole.workload, deadline_s=deadline_s, soft_slo=is_soft)
+        scenario = replace(whole, workload=workload)
         released = _find_released(site, digest)
         if has_drifted:
             released = released._replace(policy_spec="queue-price")

@@ -126,6 +126,29 @@ def test_the_check_simulates_the_policy_and_the_load_of_the_recording(
 
 
 @pytest.mark.long
+def test_the_slo_is_soft_unless_the_requests_have_deadlines_of_their_own(
+    digits_model: Path, tmp_path: Path
+) -> None:
+    def is_soft(*settings: str) -> bool:
+        return fit_site_scenario(tmp_path, settings=settings).pair.scenario.workload.soft_slo
+
+    prepare_site(tmp_path)
+    publish(tmp_path, [digits_model], settings=["workload.deadline_s=7"])
+    carry_out(tmp_path)
+    record_requests(tmp_path, digits_model)
+    assert not is_soft()
+    assert is_soft("workload.soft_slo=true")
+
+    recorded_s = read_timelines(tmp_path)[0].requests[0].ended.deadline_s
+    for slo_s in (recorded_s, 5):  # the recording may be of an earlier SLO
+        publish(tmp_path, settings=[f"workload.deadline_s={slo_s}"])
+        carry_out(tmp_path)
+        assert is_soft()
+    assert not is_soft("workload.soft_slo=false")
+    assert not is_soft("workload.deadline_s=40")
+
+
+@pytest.mark.long
 def test_the_scenario_has_the_site_config_and_the_busy_members_and_shows_a_worse_policy(
     digits_model: Path, tmp_path: Path
 ) -> None:

@@ -20,6 +20,7 @@ from drlctl.runtime.host.progress import ignore_progress
 from drlctl.workflows.training.policy_training import (
     Trained,
     Training,
+    choose_slo,
     find_free_folder,
     forget_checkpoints,
     tabulate_seeds,
@@ -28,6 +29,8 @@ from drlctl.workflows.training.policy_training import (
 from tests.support.envs.profiles import make_profile
 from tests.support.live.cli import RunHere
 from tests.support.policies.short_scenarios import short_scenario
+
+KEPT_TRAINING = Path(__file__).parents[3] / "kept" / "0.4.0" / "training" / "ppo"
 
 
 def _training(timesteps: int = 128) -> Training:
@@ -56,6 +59,7 @@ def test_seeds_have_folders_and_a_table(tmp_path: Path, monkeypatch: pytest.Monk
     assert load_bundle(Path(results[1].bundle)).manifest.provenance.seed == 4
     assert [row[0] for row in tabulate_seeds(results).rows] == ["3", "4"]
     assert find_free_folder(out) == tmp_path / "train-2"
+    assert choose_slo(_training().scenario, out) == _training().scenario
     with pytest.raises(InvalidInput, match="began with timesteps = "):
         train_seeds(_training(256), [3], out / "seed-3", "", ignore_progress)
 
@@ -103,6 +107,40 @@ def test_a_training_without_release_only_names_the_next_command(
     done = run_here("train", "congested", cwd=tmp_path)
     assert done.returncode == 0, done.stderr
     assert "next: drlctl up congested --bundle best" in done.stdout
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("options", "is_soft"),
+    [
+        ((), True),
+        (("--set", "workload.soft_slo=false"), False),
+        (("hard.toml",), False),
+        (("--slo", "40s"), False),
+        (("--resume", "--out", str(KEPT_TRAINING)), False),
+    ],
+)
+def test_the_command_trains_with_a_site_s_kind_of_slo_unless_another_was_chosen(
+    options: tuple[str, ...],
+    tmp_path: Path,
+    run_here: RunHere,
+    monkeypatch: pytest.MonkeyPatch,
+    *,
+    is_soft: bool,
+) -> None:
+    scores = {"learned": 1.0, "queue-price": 2.0, "greedy": 3.0, "pretrained": 2.0}
+    trainings = []
+
+    def note_training(training: Training, *_: object) -> list[Trained]:
+        trainings.append(training)
+        return [Trained(seed=0, bundle="best", scores=scores, seconds=1.0, gain_fraction=0.5)]
+
+    monkeypatch.setattr("drlctl.workflows.training.policy_training.train_seeds", note_training)
+    (tmp_path / "hard.toml").write_text('extends = "congested"\nworkload.soft_slo = false\n')
+    done = run_here("train", *options, cwd=tmp_path)
+
+    assert done.returncode == 0, done.stderr
+    assert [training.scenario.workload.soft_slo for training in trainings] == [is_soft]
 
 
 def test_fine_tuning_has_a_lower_learning_rate_unless_one_is_set() -> None:
