@@ -13,6 +13,7 @@ caller's methods put orders into `_orders`, and wake the thread. They then wait 
 
 from __future__ import annotations
 
+import logging
 import secrets
 import threading
 import time
@@ -61,6 +62,8 @@ from drlctl.runtime.transport.codecs.raw import Frame
 from drlctl.runtime.transport.frames import from_frames, to_frames
 from drlctl.runtime.transport.session import Session
 from drlctl.runtime.transport.sockets import Context, Dealer, Poller, Waker
+
+log = logging.getLogger(__name__)
 
 REPLY_TIMEOUT_S = 5.0
 """Time after a deadline within which an outcome must arrive, else the system has failed."""
@@ -613,6 +616,9 @@ def launch_live(
     require_posix()
     if profile is not None:
         profile.check_runs_live()
+
+    for line in scenario.topology.describe_simulated_only():
+        log.warning(line)
 
     model_dirs = ensure_emulated_models(scenario, profile)
     nodes = launch_nodes(

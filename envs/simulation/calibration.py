@@ -91,8 +91,9 @@ class Residuals(msgspec.Struct, frozen=True, kw_only=True):
 def make_calibration_scenario(scenario: Scenario, profile: Profile | None = None) -> Scenario:
     """Return the scenario with a light load.
 
-    It has no caches, tenants, privacy limit, background load or training job. If the model takes
-    longer than `USUAL_S` on the device, there are fewer requests, at a lower rate.
+    It has no caches, tenants, privacy limit, background load, training job, heat or wake-up delay.
+    If the model takes longer than `USUAL_S` on the device, there are fewer requests, at a lower
+    rate.
     """
     stretch = 1.0
     fewest = 0
@@ -111,7 +112,7 @@ def make_calibration_scenario(scenario: Scenario, profile: Profile | None = None
         soft_slo=False,
         max_similarity=1.0,
     )
-    topology = scenario.topology.strip_reuse().strip_sharing()
+    topology = scenario.topology.strip_reuse().strip_sharing().strip_heat_and_wake_up()
     return replace(
         scenario, topology=topology, workload=workload, background=BackgroundConfig(), job=None
     )

@@ -1,7 +1,7 @@
 """Lists the features of a scenario that only the event-driven simulator models, or neither.
 
     compiled       models fleets, queues, links, outages, backups, late work, background load,
-                   codecs, exits, the radio and a job
+                   codecs, exits, the radio, heat and a job
     event-driven   also models everything else that nodes do, because it runs their state machines
 
 Commands print the features that are not modelled. The error between simulator and live system in a
@@ -68,6 +68,9 @@ def list_unmodelled(scenario: Scenario) -> tuple[str, ...]:
         )
     if scenario.lossy.agreement:
         features.append("lossy.agreement (what a site's cascades learn from its traffic)")
+
+    if scenario.job is not None and scenario.topology.device.thermal.throttles:
+        features.append("device.thermal (the heat and the speed of a job's local steps)")
 
     inputs = scenario.workload.inputs
     if inputs.perturbation != "none" and inputs.perturbed_fraction > 0:

@@ -21,8 +21,9 @@ from msgspec.structs import replace
 
 from drlctl.runtime.config.parsing import Config
 from drlctl.runtime.core.routes import Routing
-from drlctl.runtime.energy.model import ComputePower, RadioPower
+from drlctl.runtime.energy.model import NO_STATES, ComputePower, RadioPower, RadioStates
 from drlctl.runtime.energy.radio_presets import RADIOS, RadioName
+from drlctl.runtime.energy.thermal import NO_THROTTLING, ThermalConfig
 from drlctl.runtime.errors import InvalidConfig
 from drlctl.runtime.inference.batching import DEFAULT_BATCHING, BatchingConfig
 from drlctl.runtime.inference.cache import CacheConfig
@@ -41,11 +42,13 @@ UNPROFILED_TIER_KEYS = (
     "filter",
     "tenancy",
     "batching",
+    "thermal",
 )
 UNPROFILED_KEYS = (
     *("num_devices", "num_edges", "devices", "edges", "cloud_uplink", "routing"),
     *("neighbours", "neighbour_link"),
     *("stretch", "peer_timeout_s", "idle_after_s", "hedge", "recheck_links"),
+    "radio_wake_delay",
 )
 """The keys of a tier (above) and of a topology that do not change a profile.
 
@@ -134,6 +137,8 @@ class TierConfig(Config, kw_only=True):
     """Tenants that share the node."""
     batching: BatchingConfig = DEFAULT_BATCHING
     """Dynamic batching."""
+    thermal: ThermalConfig = NO_THROTTLING
+    """Thermal throttling, in the simulators only. Default: none."""
 
     def __post_init__(self) -> None:
         super().__post_init__()
@@ -347,6 +352,11 @@ class Topology(Config, kw_only=True, dict=True):
     """Power of the device's radio. Default: an LTE uplink."""
     radio: RadioName | msgspec.UnsetType = msgspec.UNSET
     """Published radio model to use instead of `radio_power`."""
+    radio_wake_delay: bool = False
+    """Whether a message waits for the radio's promotion if none was sent for longer than its tail.
+
+    The radio must have a promotion. Live, only emulated uplinks have this delay.
+    """
 
     def __post_init__(self) -> None:
         if not isinstance(self.radio, msgspec.UnsetType):
@@ -361,10 +371,25 @@ class Topology(Config, kw_only=True, dict=True):
         self._count_named("edges", self.edges)
         super().__post_init__()
         self._check_names()
+        if self.radio_wake_delay:
+            self._check_wake_delay()
         for name in TIERS[1:]:
             require(
                 self.tier(name).filter is None,
                 f"{name}.filter: only the device filters streams; move it to device.filter",
+            )
+
+    def _check_wake_delay(self) -> None:
+        require(
+            self.radio_power.radio_states.promotion_s > 0,
+            "radio_wake_delay needs a radio with a promotion, got one of 0 s; set radio to 3g, lte"
+            " or wifi, or give radio_power.states.promotion_s",
+        )
+        for name, group in self.devices.items():
+            require(
+                group.per_cell == 1,
+                f"radio_wake_delay needs an uplink for each device, got devices.{name}.per_cell ="
+                f" {group.per_cell}; remove one of the two",
             )
 
     def _count_named(self, key: str, groups: Mapping[str, NodeGroup]) -> None:
@@ -571,6 +596,15 @@ class Topology(Config, kw_only=True, dict=True):
             return MISSED_PERIODS * self.telemetry_period_s
         return self.peer_timeout_s
 
+    @property
+    def waking_radio(self) -> RadioStates:
+        """The radio whose promotion delays a device's messages; all zero if none does."""
+        return self.radio_power.radio_states if self.radio_wake_delay else NO_STATES
+
+    def strip_heat_and_wake_up(self) -> Topology:
+        """A copy in which no request is slower because of how long ago earlier ones came."""
+        return replace(self, radio_wake_delay=False).change_tiers(thermal=NO_THROTTLING)
+
     def strip_reuse(self) -> Topology:
         """The topology for profiles: one device and one edge, and no cache or filter."""
         return self.keep_usual_nodes().change_tiers(cache=None, filter=None)
@@ -613,11 +647,28 @@ class Topology(Config, kw_only=True, dict=True):
 
         states = self.radio_power.radio_states
         if states.has_memory:
+            time = "and the promotion takes time" if self.radio_wake_delay else "but no time"
             lines.append(
                 f"radio: MODELLED with a promotion of {states.promotion_s:g} s and a tail of"
-                f" {states.tail_s:g} s after sending; they cost energy but no time, and heartbeats"
+                f" {states.tail_s:g} s after sending; they cost energy {time}, and heartbeats"
                 " wake the radio too"
             )
+        return lines + self.describe_simulated_only()
+
+    def describe_simulated_only(self) -> list[str]:
+        """One sentence for each part of this topology that live nodes do not emulate."""
+        lines = [
+            f"{name}: thermal throttling, up to {thermal.slowdown:g} times as slow, is SIMULATED"
+            " ONLY; live nodes do not emulate it"
+            for name in TIERS
+            if (thermal := self.tier(name).thermal).throttles
+        ]
+        if self.radio_wake_delay:
+            lines += [
+                f"{label}: the radio's wake-up delay is SIMULATED ONLY, because this link is real"
+                for label, link in self.links.items()
+                if label.endswith("uplink") and not link.emulated
+            ]
         return lines
 
 
@@ -662,4 +713,4 @@ def strip_emulation(topology: Topology) -> Topology:
     real = replace(topology, devices=devices, edges=edges).change_tiers(
         slowdown=1.0, full_model_s=None
     )
-    return real.map_links(lambda _, link: replace(link, emulated=False))
+    return real.strip_heat_and_wake_up().map_links(lambda _, link: replace(link, emulated=False))

@@ -19,6 +19,7 @@ from drlctl.runtime.core.events import ConnectionChanged, Received, RestartLinks
 from drlctl.runtime.core.peers.downstream import FORGOTTEN_AFTER_S
 from drlctl.runtime.core.peers.table import Peer
 from drlctl.runtime.core.topology import LinkConfig, NamedLink
+from drlctl.runtime.energy.model import NO_STATES, RadioStates
 from drlctl.runtime.messages import (
     EpisodeStarted,
     Offer,
@@ -79,10 +80,13 @@ class EmulatedLinks:
         self._to_servers: dict[bytes, EmulatedLink | None] = {}
         """The link to each server, by its name, and by its address once it has told its name."""
         if config.tier == "device":
-            self.up = self._get_outward_link(topology.get_uplink(config.name, ""), known)
+            radio = topology.waking_radio
+            self.up = self._get_outward_link(topology.get_uplink(config.name, ""), known, radio)
             servers = (*topology.list_names("edge"), "cloud")
             self._to_servers = {
-                name.encode(): self._get_outward_link(topology.get_uplink(config.name, name), known)
+                name.encode(): self._get_outward_link(
+                    topology.get_uplink(config.name, name), known, radio
+                )
                 for name in servers
             }
         elif config.tier == "edge":
@@ -114,16 +118,16 @@ class EmulatedLinks:
         ).config
 
     def _get_outward_link(
-        self, link: NamedLink, known: dict[str, EmulatedLink]
+        self, link: NamedLink, known: dict[str, EmulatedLink], radio: RadioStates = NO_STATES
     ) -> EmulatedLink | None:
         """The upstream direction of a link, or None if the link is real.
 
-        A new link is added to `known`.
+        A new link is added to `known`. Its messages wait for the wake-up of `radio`.
         """
         if link.config.emulated and link.name not in known:
             known[link.name] = EmulatedLink(
                 link.config.rate,
-                make_line(link.config),
+                make_line(link.config, radio),
                 link.name,
                 "up",
                 self._config.topology.telemetry_period_s,
@@ -157,9 +161,8 @@ class EmulatedLinks:
         if bytes_per_s is not None:
             topology = self._config.topology
             rate = ConstantRate(bytes_per_s=bytes_per_s or CUT_BYTES_PER_S)
-            self._throttled = EmulatedLink(
-                rate, make_line(topology.uplink), "uplink", "up", topology.telemetry_period_s
-            )
+            line = make_line(topology.uplink, topology.waking_radio)
+            self._throttled = EmulatedLink(rate, line, "uplink", "up", topology.telemetry_period_s)
             self.is_used = True
 
     def note_message(self, event: Received) -> None:
@@ -293,6 +296,12 @@ class EmulatedLinks:
         return events
 
 
-def make_line(link: LinkConfig) -> Line:
-    """The initial state of one direction of a link, with its delay, jitter and loss."""
-    return Line(delay_s=link.delay_s, jitter_s=link.jitter_s, loss=link.loss)
+def make_line(link: LinkConfig, radio: RadioStates = NO_STATES) -> Line:
+    """The initial state of one direction of a link, whose sender waits for this radio to wake."""
+    return Line(
+        delay_s=link.delay_s,
+        jitter_s=link.jitter_s,
+        loss=link.loss,
+        wake_s=radio.promotion_s,
+        awake_s=radio.tail_s,
+    )

@@ -109,7 +109,10 @@ class EmulatedLink:
             del self._episodes[next(known for known in self._episodes if known != NOBODY)]
         free_at_s = max(episode.free_at_s for episode in self._episodes.values())
         # The connection begins anew, and keeps only the queue of the other episodes.
-        self.line = Line(self.line.delay_s, self.line.jitter_s, self.line.loss, free_at_s)
+        old = self.line
+        self.line = Line(
+            old.delay_s, old.jitter_s, old.loss, free_at_s, wake_s=old.wake_s, awake_s=old.awake_s
+        )
 
     def send_payload(self, transfer_id: int, num_bytes: int, at_s: float) -> float:
         """Queue a payload, and return when it arrives.

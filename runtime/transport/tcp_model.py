@@ -10,6 +10,8 @@ Emulated links and both simulators use it.
     loss       it limits the window, and a payload with a lost packet is one to three round trips
                late. Control messages are not lost
     delay      each message has the delay and some jitter, but overtakes no other
+    radio      a sender's radio may fall asleep after its last message. The next one then waits
+               until it is awake. What it receives does not keep it awake
 
 `python -m benchmarks.network.tcp` compares the model with Linux. The compiled simulator compiles
 this module.
@@ -92,6 +94,10 @@ class Line:
 
     A payload is slow if it takes longer than the time between two heartbeats.
     """
+    wake_s: float = 0.0
+    """The time that the sender's radio needs to wake up."""
+    awake_s: float = 0.0
+    """How long that radio stays awake after it has sent a message."""
 
 
 def compute_sent_at_s(
@@ -152,7 +158,7 @@ def send_payload(  # noqa: PLR0917  # numba compiles it
 
     _shrink_window(line, at_s)
     # Each pass of the loop sends one window, from the time `round_s` on.
-    round_s = sent_s = max(at_s, line.free_at_s)
+    round_s = sent_s = _find_start_s(line, at_s)
     left_bytes = num_bytes
     while left_bytes > 0:
         part_bytes = min(left_bytes, line.window_bytes, most_bytes)
@@ -184,7 +190,7 @@ def send_payload(  # noqa: PLR0917  # numba compiles it
 def send_control(line: Line, trace: RateTrace, rates: Sequence[float], at_s: float) -> float:
     """Queue a message without a payload, and return when it arrives."""
     _shrink_window(line, at_s)
-    line.free_at_s = compute_sent_at_s(trace, rates, CONTROL_BYTES, max(at_s, line.free_at_s))
+    line.free_at_s = compute_sent_at_s(trace, rates, CONTROL_BYTES, _find_start_s(line, at_s))
     return _arrive(
         line,
         line.free_at_s + line.jitter_s * hash_to_fraction(trace.salt, _make_time_key(trace, at_s)),
@@ -226,6 +232,12 @@ def hash_to_fraction(salt: int, key: int) -> float:
     value = ((value ^ (value >> 16)) * 0x45D9F3B) & _MASK
     value = ((value ^ (value >> 16)) * 0x45D9F3B) & _MASK
     return (value ^ (value >> 16)) / (_MASK + 1)
+
+
+def _find_start_s(line: Line, at_s: float) -> float:
+    """When a message begins to leave. A connection that has sent nothing yet begins awake."""
+    is_asleep = line.awake_s < at_s - line.free_at_s < math.inf
+    return at_s + line.wake_s if is_asleep else max(at_s, line.free_at_s)
 
 
 def _shrink_window(line: Line, at_s: float) -> None:

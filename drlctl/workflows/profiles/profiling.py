@@ -126,7 +126,7 @@ def start_scenario_nodes(scenario: Scenario) -> RunningNodes:
 
     Raises SystemFailure.
     """
-    alone = replace(scenario, topology=scenario.topology.strip_reuse())
+    alone = replace(scenario, topology=scenario.topology.strip_reuse().strip_heat_and_wake_up())
     model_dirs = ensure_models(scenario.models)
     access = build_job_access(scenario)
     return launch_nodes(

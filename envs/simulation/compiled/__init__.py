@@ -7,7 +7,7 @@ It runs N environments in turn.
             --> servers.py ------------------->
 
 From loop.py on, the code is plain Python on the records of state.py, and only compiler.py imports
-numba. TCP, link estimates, heartbeats and the rules of latency.py, reserve.py and
-device/late_throttle.py in runtime/core are the functions of the nodes themselves. The rest follows
-runtime/node, without caches, tenants, batches, circuit breakers and audits.
+numba. TCP, heat, link estimates, heartbeats and the rules of latency.py, reserve.py and
+device/late_throttle.py in runtime/core are the functions of the event-driven simulator itself. The
+rest follows runtime/node, without caches, tenants, batches, circuit breakers and audits.
 """

@@ -38,7 +38,7 @@ from drlctl.runtime.core import accounts, admission, latency, packet_sizes, rese
 from drlctl.runtime.core.device import late_throttle
 from drlctl.runtime.core.peers import congestion, contention, heartbeat, link_estimate
 from drlctl.runtime.core.reports import trends
-from drlctl.runtime.energy import radio
+from drlctl.runtime.energy import radio, thermal
 from drlctl.runtime.transport import rate_filter, tcp_model
 
 log = logging.getLogger(__name__)
@@ -62,6 +62,7 @@ MODULES = (
         reserve,
         routes,
         tcp_model,
+        thermal,
         trends,
     ),
 )

@@ -155,6 +155,7 @@ class EpisodeBatch:
             background_s=pool.background_s,
         )
         self.sims.nodes["first_step"] = pool.first_steps[links]
+        self.sims.nodes["heat"]["at_s"] = self.sims.envs["zero_s"][:, None]
         self.sims.envs["next_arrival"] = workloads * pool.arrivals.shape[1]
         self.sims.envs["next_background"] = pool.first_background[workloads]
         if self.job is not None:

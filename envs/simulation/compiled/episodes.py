@@ -43,6 +43,8 @@ from drlctl.runtime.core.peers.contention import (
 from drlctl.runtime.core.peers.heartbeat import Heartbeat
 from drlctl.runtime.core.routes import make_router
 from drlctl.runtime.core.topology import LinkConfig, Topology
+from drlctl.runtime.energy.model import NO_STATES, RadioStates
+from drlctl.runtime.energy.thermal import make_heat
 from drlctl.runtime.messages import TIERS
 from drlctl.runtime.node.emulation import make_line
 from drlctl.runtime.transport.emulated_link import draw_rates
@@ -201,8 +203,11 @@ class Pool:
             firsts.setdefault((connections[index][0], link.name), index)
             for index, link in enumerate(links)
         ]
+        radios = {"uplink": topology.waking_radio, "wan": NO_STATES}
         ups = [
-            self._draw_direction(links[index].config, seed, name, "up", zero_s)
+            self._draw_direction(
+                links[index].config, seed, name, "up", zero_s, radio=radios[kinds[index][0]]
+            )
             for name, index in by_link.items()
         ]
         hops["up"][list(by_link.values())] = pack_records(ups)
@@ -216,9 +221,16 @@ class Pool:
         return hops
 
     def _draw_direction(
-        self, link: LinkConfig, seed: int, name: str, direction: str, zero_s: float
+        self,
+        link: LinkConfig,
+        seed: int,
+        name: str,
+        direction: str,
+        zero_s: float,
+        *,
+        radio: RadioStates = NO_STATES,
     ) -> Direction:
-        """Draw one direction of a link.
+        """Draw one direction of a link, whose messages wait for the wake-up of `radio`.
 
         It keeps only the rates that an episode can reach, because a fleet has thousands of traces.
         """
@@ -230,7 +242,7 @@ class Pool:
             trace.total_bytes = float(rates.sum()) * GRID_S
         self._rates.append(rates)
         self._num_rates += len(rates)
-        return Direction(make_line(link), trace, self._num_rates - len(rates), len(rates))
+        return Direction(make_line(link, radio), trace, self._num_rates - len(rates), len(rates))
 
 
 def _sort_arrivals(requests: SampledRequests, more_bytes: np.ndarray) -> np.ndarray:
@@ -273,6 +285,7 @@ def _build_nodes(setup: Setup, lower: np.ndarray) -> list[NodeWorkers]:
                     cores.number,
                     cores.speedup,
                     max_waiting,
+                    make_heat(topology.tier(tier).thermal, cores.number, 0.0),
                     *counts,
                 )
             )

@@ -34,6 +34,7 @@ from drlctl.runtime.core.peers.link_estimate import (
 from drlctl.runtime.core.reserve import Claim, NetState, Rung
 from drlctl.runtime.core.routes import Route, Router
 from drlctl.runtime.energy.model import NO_STATES, RadioStates
+from drlctl.runtime.energy.thermal import Heat
 from drlctl.runtime.transport.tcp_model import Line, RateTrace
 
 DEVICE, EDGE, CLOUD = range(3)
@@ -356,6 +357,7 @@ class NodeWorkers:
     That is because it lacks the other cores.
     """
     max_waiting: int
+    heat: Heat
     jobs: RecentJobs
     downstream: NodeCount
     """The count of the downstream nodes that have recently sent a heartbeat."""

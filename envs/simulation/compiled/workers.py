@@ -36,6 +36,7 @@ from drlctl.envs.simulation.compiled.state import (
 from drlctl.runtime.core.admission import CURRENT_S, ROUNDING_S, SMOOTHING, compute_max_wait_s
 from drlctl.runtime.core.queue.scheduler import PREEMPTED_FACTOR
 from drlctl.runtime.core.queue.tenant_queue import LATE_RESERVE
+from drlctl.runtime.energy import thermal
 
 
 def estimate_slowdown(workers: NodeWorkers, now_s: float) -> float:
@@ -280,6 +281,7 @@ def start_or_drop(sim: SimState, node: int) -> int:
     job.started_at_s = env.now_s
     step = workers.first_step + int(env.now_s / env.constants.speed_step_s)
     work_s = job.work_s * sim.time_factors[step % len(sim.time_factors)][workers.tier]
+    work_s *= thermal.compute_time_factor(workers.heat, env.now_s)
 
     # A job that is not alone has only one thread, and so takes `speedup` times as long.
     job.done_at_s = env.now_s + work_s * (
@@ -372,6 +374,7 @@ def finish_job(sim: SimState, node: int) -> int:
 
     job = get_job(sim, node, turn)
     _measure(workers, job)
+    thermal.add_job(workers.heat, job.done_at_s - job.started_at_s, job.done_at_s)
     attempt = NONE if job.is_stopping else job.attempt
     if attempt != NONE:
         sim.attempts[attempt].busy_s = job.done_at_s - job.started_at_s

@@ -33,6 +33,7 @@ from drlctl.envs.simulation.start import (
 from drlctl.envs.workload import draw_all_requests, draw_background, make_background_work
 from drlctl.runtime.core.device.request import DeviceRequest
 from drlctl.runtime.core.events import RestartLinks, Send
+from drlctl.runtime.energy.thermal import make_heat
 from drlctl.runtime.messages import NOBODY, Decision, Observation, Outcome, Submit, TauSpec
 from drlctl.runtime.node.emulation import make_line
 from drlctl.runtime.transport.codecs.payload import NO_PAYLOAD, unpack
@@ -180,8 +181,9 @@ class EventEpisode:
             node.links.restart(
                 RestartLinks(client=NOBODY, seed=seed, zero_s=zero_s, downstream=b"")
             )
-            tier = node.machine.node.spec.tier
-            memory_bytes = self._constants.profile.memory_bytes.get(tier, 0)
+            spec = node.machine.node.spec
+            node.heat = make_heat(topology.tier(spec.tier).thermal, spec.cores, zero_s)
+            memory_bytes = self._constants.profile.memory_bytes.get(spec.tier, 0)
             self._clock.at(start_s, node.begin, memory_bytes)
         return zero_s
 

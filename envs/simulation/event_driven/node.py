@@ -30,6 +30,7 @@ from drlctl.runtime.core.events import (
     Source,
     Tick,
 )
+from drlctl.runtime.energy import thermal
 from drlctl.runtime.errors import SystemFailure
 from drlctl.runtime.messages import Message, Work
 from drlctl.runtime.node.build import Machine
@@ -131,6 +132,8 @@ class SimulatedNode(VirtualNode):
         """Their results, which come before any other event."""
         self.first_step = 0
         """Where it starts in the profile's speed trace."""
+        self.heat = thermal.make_heat(thermal.NO_THROTTLING, 1, 0.0)
+        """An episode replaces it by that of the node's own machine."""
         self.neighbours: tuple[str, ...] = ()
         """The devices with which it shares once it has begun."""
         self._worker = worker
@@ -171,9 +174,11 @@ class SimulatedNode(VirtualNode):
             case Send():
                 self._deliver(instruction)
             case events.Run():
-                self._compute(self._worker.compute(instruction, now_s, self.first_step))
+                self._compute(self._worker.compute(instruction, now_s, self.first_step, self.heat))
             case events.RunBatch():
-                self._compute(self._worker.compute_batch(instruction, now_s, self.first_step))
+                self._compute(
+                    self._worker.compute_batch(instruction, now_s, self.first_step, self.heat)
+                )
             case events.CancelRun(worker=worker):
                 self._cancel(worker)
             case events.Inspect() | events.Encode() | events.Decode():
@@ -211,6 +216,8 @@ class SimulatedNode(VirtualNode):
     def _finish(self, worker: int, done: Computed | ComputedBatch) -> None:
         """Pass a result to the state machine, unless a cancellation has replaced it."""
         if self._running.get(worker) is done:
+            row = done if isinstance(done, Computed) else done.rows[0]
+            thermal.add_job(self.heat, done.at_s - row.started_at_s, done.at_s)
             self.handle(self._running.pop(worker))
 
     def _cancel(self, worker: int) -> None:

@@ -16,6 +16,7 @@ from drlctl.runtime.artifacts.manifest import Manifest
 from drlctl.runtime.core.device.outcomes import read_prediction
 from drlctl.runtime.core.device.request import ExitPrediction
 from drlctl.runtime.core.events import Computed, ComputedBatch, Run, RunBatch
+from drlctl.runtime.energy.thermal import Heat, compute_time_factor
 from drlctl.runtime.inference.batching import estimate_batch_s
 from drlctl.runtime.messages import TIERS, Decision, Tier
 from drlctl.runtime.profiling.profile import Profile
@@ -144,25 +145,28 @@ class Worker:
         }
         self._cached: dict[tuple[object, ...], RunCost] = {}
 
-    def _find_slowdown(self, run: Run, at_s: float, first_step: int) -> float:
+    def _find_slowdown(self, run: Run, at_s: float, first_step: int, heat: Heat) -> float:
         trace = self._profile.speed_trace
         step = first_step + int(at_s / trace.step_s)
         factor = trace.time_factors[step % len(trace.time_factors)][TIERS.index(self._tier)]
+        factor *= compute_time_factor(heat, at_s)
         return factor * run.slowdown * (1.0 if run.is_alone else self._speedup)
 
-    def compute(self, run: Run, started_at_s: float, first_step: int) -> Computed:
+    def compute(self, run: Run, started_at_s: float, first_step: int, heat: Heat) -> Computed:
         """The result of a run that starts at `started_at_s`.
 
-        The node replays the profile's speed trace from `first_step` on.
+        The node replays the profile's speed trace from `first_step` on, and has this `heat`.
         """
         cost = self._get_cost(run)
-        slowdown = self._find_slowdown(run, started_at_s, first_step)
+        slowdown = self._find_slowdown(run, started_at_s, first_step, heat)
         codec_s = slowdown * self._sum_codec_s(run, cost)
         end_s = started_at_s + slowdown * cost.stages_s + codec_s
         batch = 1 if run.start < run.stop else 0
         return self._make_result(run, cost, started_at_s, end_s, codec_s=codec_s, batch=batch)
 
-    def compute_batch(self, job: RunBatch, started_at_s: float, first_step: int) -> ComputedBatch:
+    def compute_batch(
+        self, job: RunBatch, started_at_s: float, first_step: int, heat: Heat
+    ) -> ComputedBatch:
         """The result of a batch that starts at `started_at_s`.
 
         It takes the time of `estimate_batch_s` for its first row, plus encoding and decoding of all
@@ -170,7 +174,7 @@ class Worker:
         """
         costs = [self._get_cost(row) for row in job.rows]
         runs = list(zip(job.rows, costs, strict=True))
-        slowdown = self._find_slowdown(job.rows[0], started_at_s, first_step)
+        slowdown = self._find_slowdown(job.rows[0], started_at_s, first_step, heat)
         codec_s = slowdown * sum(self._sum_codec_s(run, cost) for run, cost in runs)
         stages_s = estimate_batch_s(slowdown * costs[0].stages_s, job.fixed_fraction, len(runs))
         end_s = started_at_s + stages_s + codec_s

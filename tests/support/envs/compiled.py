@@ -15,6 +15,7 @@ from drlctl.envs.workload import BackgroundConfig
 from drlctl.runtime.core.topology import LinkConfig, TierConfig
 from drlctl.runtime.energy.model import RadioPower, RadioStates
 from drlctl.runtime.energy.radio_presets import RADIOS
+from drlctl.runtime.energy.thermal import ThermalConfig
 from drlctl.runtime.transport.link_rates import CellularRate, ConstantRate
 from tests.support.envs.busy import busy_scenario
 
@@ -24,6 +25,7 @@ RECEIVING = RadioPower(states=RadioStates(receive_slope_watts_per_byte_per_s=1e-
 """Radio power without promotion and tail energy."""
 PRICED = Objective(leakage=0.3, memory_per_byte=1e-9, uplink_per_byte=1e-6, wan_per_byte=2e-6)
 OUTAGES = CellularRate(median_bytes_per_s=2e6, fade_every_s=1.0, fade_s=0.7, fade_factor=1e-6)
+HOT = ThermalConfig(slowdown=2.5, start_heat=0.1, full_heat=0.6, memory_s=2.0, initial_heat=0.3)
 BREAKING = LinkConfig(rate=OUTAGES, delay_s=0.005, jitter_s=0.002, loss=0.02)
 
 
@@ -70,6 +72,16 @@ def profiled_scenarios() -> dict[str, Scenario]:
         "a radio that stays awake": changed(objective=PRICED, topology__radio_power=RADIOS["lte"]),
         "a radio that often sleeps": changed(
             objective=PRICED, topology__radio_power=RADIOS["wifi"], workload__rate_per_s=4.0
+        ),
+        "a radio that wakes slowly": changed(
+            topology__radio_power=RADIOS["wifi"],
+            topology__radio_wake_delay=True,
+            topology__telemetry_period_s=0.7,
+            workload__rate_per_s=4.0,
+        ),
+        "hot machines": changed(
+            topology__device=TierConfig(full_model_s=0.06, thermal=HOT),
+            topology__edge=TierConfig(full_model_s=0.01, cores=2, thermal=HOT),
         ),
         "outages and loss": changed(
             topology__uplink=BREAKING, topology__wan=BREAKING, workload__rate_per_s=10.0

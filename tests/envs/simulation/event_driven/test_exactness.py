@@ -158,6 +158,8 @@ def long_except(names: Iterable[str], *short: str) -> list[object]:
         "overload",
         "several cores",
         "a radio that often sleeps",
+        "a radio that wakes slowly",
+        "hot machines",
         "outages and loss",
     ),
 )
@@ -190,6 +192,7 @@ SOFT = {
         "outages and loss",
         "overload with timeouts",
         "a goal",
+        "hot machines",
     ),
 )
 def test_it_is_exact_with_a_soft_slo(name: str) -> None:
