@@ -45,6 +45,7 @@ LABORATORY_KEYS = (
     "background*",
     "topology.num_*",
     "topology.stretch",
+    "topology.*.thermal*",
     "topology.devices.*.per_cell",
     "topology.devices.*.edges",
     "fit.name",

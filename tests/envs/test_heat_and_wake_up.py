@@ -18,6 +18,7 @@ from drlctl.envs.simulation.event_driven.batch import EventSim
 from drlctl.envs.simulation.supported import list_event_driven_features, list_unmodelled
 from drlctl.runtime.errors import InvalidConfig
 from drlctl.runtime.messages import Decision
+from drlctl.site.site_config import apply_settings, check_change
 from tests.support.envs.event_driven import DEVICE_ONLY, EDGE_ONLY, SEED, without_overheads
 from tests.support.envs.profiles import make_profile
 
@@ -107,6 +108,11 @@ def test_impossible_settings_are_refused(setting: str, message: str) -> None:
     radio = () if setting.startswith("topology.radio") else LTE[:1]
     with pytest.raises(InvalidConfig, match=message):
         load_calm(1, *radio, setting, LTE[1])
+
+
+def test_a_site_refuses_simulated_heat() -> None:
+    with pytest.raises(InvalidConfig, match=r"thermal\.slowdown would have no effect"):
+        check_change("", apply_settings("", HOT[:1]))
 
 
 @pytest.mark.long
