@@ -9,8 +9,8 @@ one rare miss can dominate their mean.
 The shipped weights come from four runs of 15, 12, 36 and 24 million decisions, each with --start
 from the one before. They are the mean of the last two runs' weights, because that kept the
 scorecard of the third and part of the fourth's gain in hard scenarios. The code changed between the
-runs, and only the last had its present form: `--seed 7 --rounds 90 --shown 100`, with measured
-traces.
+runs. The last was `--seed 7 --rounds 90 --shown 100`, with measured traces. Of their scenarios,
+4 % had soft SLOs, and none had heat or a radio that delays messages.
 """
 
 from __future__ import annotations

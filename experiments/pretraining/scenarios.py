@@ -32,9 +32,10 @@ from drlctl.experiments.pretraining.networks import Network, draw_log, draw_netw
 from drlctl.runtime.core.topology import LinkConfig, TierConfig, Topology
 from drlctl.runtime.energy.model import RadioPower
 from drlctl.runtime.energy.radio_presets import RADIOS
+from drlctl.runtime.energy.thermal import ThermalConfig
 from drlctl.runtime.errors import InvalidConfig
 from drlctl.runtime.inference.batching import BatchingConfig
-from drlctl.runtime.messages import Decision
+from drlctl.runtime.messages import Decision, Tier
 from drlctl.runtime.profiling.profile import Overheads, Profile, SpeedTrace
 from drlctl.runtime.transport.link_rates import CellularRate, ConstantRate, RateConfig, TraceRate
 
@@ -43,8 +44,12 @@ BASE_MODELS = ("digits-cnn", "grocery")
 USUAL_UPLINK_BYTES_PER_S = 200_000
 """About the median rate of measured mobile uplinks."""
 FLEET_SHARE, MAX_DEVICES = 0.3, 100
-SOFT_SLO_SHARE, BATCHING_SHARE = 0.04, 0.02
-"""Few scenarios have these, because they need the slow event-driven simulator."""
+SOFT_SLO_SHARE = 0.5
+"""Every site has a soft SLO, but requests may have hard deadlines of their own."""
+HOT_DEVICE_SHARE, HOT_EDGE_SHARE, WAKE_UP_SHARE = 0.2, 0.05, 0.15
+"""The shares of the scenarios with thermal throttling, and with a radio that delays messages."""
+BATCHING_SHARE = 0.02
+"""Few scenarios have batches, because they need the slow event-driven simulator."""
 MAX_STEPS, MAX_STEPS_SLOW = 3200, 160
 """The requests of all devices in an episode, in the compiled and in the event-driven simulator."""
 MIN_DEADLINES = 4
@@ -106,12 +111,16 @@ def draw_scenario(
     has_soft_slo = rng.random() < SOFT_SLO_SHARE
     max_batch = 8 if rng.random() < BATCHING_SHARE else 1
     is_saturated = rng.random() < SATURATED_SHARE
-    if has_soft_slo or max_batch > 1:
+    if max_batch > 1:
         num_devices = min(num_devices, 4)
 
     while True:
         scenario, profile = _draw_machines(network, num_devices, max_batch, rng, measured)
-        scenario = replace(scenario, workload=replace(scenario.workload, soft_slo=has_soft_slo))
+        scenario = replace(
+            scenario,
+            topology=_draw_wake_up(_draw_heat(scenario, rng), scenario.workload.deadline_s, rng),
+            workload=replace(scenario.workload, soft_slo=has_soft_slo),
+        )
         try:
             problem = SampledScenario(*pair(scenario, profile), network.decisions)
         except InvalidConfig:  # no decision can meet the deadline
@@ -209,6 +218,42 @@ def _draw_radio(rng: np.random.Generator) -> RadioPower:
     if rng.random() < 0.1:
         return list(RADIOS.values())[rng.integers(len(RADIOS))]
     return RadioPower()
+
+
+def _draw_heat(scenario: Scenario, rng: np.random.Generator) -> Topology:
+    """The scenario's topology, in which device and edge may throttle within an episode."""
+    topology = scenario.topology
+    shares: dict[Tier, float] = {"device": HOT_DEVICE_SHARE, "edge": HOT_EDGE_SHARE}
+    for tier, share in shares.items():
+        if rng.random() < share:
+            start_heat = rng.uniform(0.3, 0.7)
+            thermal = ThermalConfig(
+                slowdown=rng.uniform(1.2, 2.5),
+                start_heat=start_heat,
+                full_heat=start_heat + rng.uniform(0.1, 0.3),
+                memory_s=scenario.workload.deadline_s * draw_log(rng, 5, 150),
+                initial_heat=rng.uniform(0.2, 0.9),
+            )
+            topology = replace(topology, **{tier: replace(topology.tier(tier), thermal=thermal)})
+    return topology
+
+
+def _draw_wake_up(topology: Topology, deadline_s: float, rng: np.random.Generator) -> Topology:
+    """The topology, whose radio may fall asleep between two heartbeats.
+
+    It wakes within their period, or else the edge would seem lost all the time.
+    """
+    if rng.random() >= WAKE_UP_SHARE:
+        return topology
+
+    period_s = topology.telemetry_period_s
+    states = replace(
+        topology.radio_power.radio_states,
+        promotion_s=min(deadline_s * draw_log(rng, 0.05, 1), period_s),
+        tail_s=period_s * draw_log(rng, 0.1, 1),
+    )
+    radio_power = replace(topology.radio_power, states=states)
+    return replace(topology, radio_power=radio_power, radio_wake_delay=True)
 
 
 def _draw_uplink(

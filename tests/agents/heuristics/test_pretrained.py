@@ -56,10 +56,12 @@ def test_the_scenarios_cover_all_actions_and_kinds_of_site() -> None:
             "fast server": profile.machines["device"].full_model_s
             > 20 * profile.machines["edge"].full_model_s,
             "soft SLO": scenario.workload.soft_slo,
+            "hot device": scenario.topology.device.thermal.throttles,
+            "radio wake-up": scenario.topology.radio_wake_delay,
         }
         counts.update(traits)
 
-    assert counts.pop("soft SLO") >= 2
+    assert 60 <= counts["soft SLO"] <= 90
     assert min(counts.values()) >= 8, counts
 
 
