@@ -35,9 +35,10 @@ from drlctl.envs.simulation.compiled import (
     workers,
 )
 from drlctl.runtime.core import accounts, admission, latency, packet_sizes, reserve, routes
+from drlctl.runtime.core.device import late_throttle
 from drlctl.runtime.core.peers import congestion, contention, heartbeat, link_estimate
 from drlctl.runtime.core.reports import trends
-from drlctl.runtime.energy import radio
+from drlctl.runtime.energy import radio, thermal
 from drlctl.runtime.transport import rate_filter, tcp_model
 
 log = logging.getLogger(__name__)
@@ -52,6 +53,7 @@ MODULES = (
         congestion,
         contention,
         heartbeat,
+        late_throttle,
         latency,
         link_estimate,
         packet_sizes,
@@ -60,6 +62,7 @@ MODULES = (
         reserve,
         routes,
         tcp_model,
+        thermal,
         trends,
     ),
 )
@@ -83,8 +86,9 @@ NOT_INLINED = (
     *(estimator.update, dispatcher.start, pipeline.send, pipeline.cancel, hops.send_probe),
     *(safety_net.leaves_reserve, safety_net.find_spare_s, safety_net.choose_insured_risk_at_s),
     *(safety_net.choose_backup_path, safety_net.note_start),
+    *(device.begin_late_work, device.evict_late_work, dispatcher.pick_late),
 )
-"""Long functions with several callers.
+"""Long functions with several callers, or that only soft SLOs need.
 
 Copies of them would lengthen the compilation by more than they save.
 """
