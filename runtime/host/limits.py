@@ -157,6 +157,18 @@ def return_free_memory() -> None:
         ctypes.CDLL(None).malloc_trim(0)
 
 
+def keep_free_memory() -> None:
+    """Let the C library's allocator reuse all freed memory, for the rest of a short process.
+
+    It otherwise returns each large block to the system, and the next one costs a page fault for
+    every 4 kB. Does nothing without glibc. Source: mallopt(3).
+    """
+    if platform.libc_ver()[0] == "glibc":
+        m_trim_threshold, m_mmap_max = -1, -4
+        ctypes.CDLL(None).mallopt(m_trim_threshold, -1)
+        ctypes.CDLL(None).mallopt(m_mmap_max, 0)
+
+
 def _list_groups(controller: str, system: Path) -> Iterator[Path]:
     """Folders of the groups that limit this process, each before its parents.
 

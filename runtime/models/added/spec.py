@@ -731,7 +731,7 @@ def _try_network(
         )
         map_keys = read_map_keys(network.model)
         types = tuple(replace(own, map_keys=map_keys.get(own.name, ())) for own in declared)
-        outputs = wrap_onnx_model(network.model)(inputs)
+        outputs = wrap_onnx_model(network.model, Path(str(spec.graph)).read_bytes())(inputs)
         last = onnx_file.find_last_operators(network.model)
 
     for tensors in (example, list(outputs.values())):

@@ -32,6 +32,7 @@ from __future__ import annotations
 
 import platform
 from collections.abc import Callable, Mapping, Sequence
+from copy import deepcopy
 from pathlib import Path
 from typing import TYPE_CHECKING, NamedTuple
 
@@ -647,4 +648,4 @@ def prepare_graph(
     del shaped.graph.metadata_props[:]
     if not spec.has_exits:
         mark_as_one_prediction(shaped.graph)
-    return shaped, list(simple.graph.input)
+    return shaped, list(map(deepcopy, simple.graph.input))  # a part would keep all of `simple`

@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING
 from drlctl.runtime.host.progress import Progress
 from drlctl.runtime.models.building.builder import Exported, Original, make_converter, write_model
 from drlctl.runtime.models.datasets.sample import examples_of
-from drlctl.runtime.models.graph.onnx_file import measure_graph, read_graph, replace_maps
+from drlctl.runtime.models.graph.onnx_file import measure_graph, parse_graph, replace_maps
 from drlctl.runtime.models.graph.untouched import wrap_onnx_model
 from drlctl.runtime.models.spec.variant_names import DENSE
 
@@ -20,10 +20,11 @@ def build(spec: ModelSpec, file: Path, directory: Path, progress: Progress) -> N
     """Write the model into an empty directory. Raises like `examples_of` and `write_model`."""
     progress("reading the data", 0.0)
     classes, splits = examples_of(spec)
-    model = read_graph(file)
-    original = Original(
-        {DENSE: Exported(replace_maps(model), *measure_graph(model))},
-        wrap_onnx_model(model),
-        make_converter(spec),
-    )
-    write_model(spec, original, classes, splits, directory, progress=progress)
+    write_model(spec, _read_original(spec, file), classes, splits, directory, progress=progress)
+
+
+def _read_original(spec: ModelSpec, file: Path) -> Original:
+    model, content = parse_graph(file)
+    untouched = wrap_onnx_model(model, content)
+    forms = {DENSE: Exported(replace_maps(model), *measure_graph(model))}
+    return Original(forms, untouched, make_converter(spec))

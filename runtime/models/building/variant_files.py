@@ -9,6 +9,7 @@ later.
 
 from __future__ import annotations
 
+import hashlib
 import shutil
 from collections.abc import Sequence
 from pathlib import Path
@@ -18,11 +19,13 @@ import msgspec
 import numpy as np
 import onnx
 from onnx import helper
-from safetensors.numpy import save as save_tensors
+from safetensors import SafetensorError
+from safetensors.numpy import save_file
 
 from drlctl.runtime.artifacts.manifest import (
     WEIGHTS_NAME,
     SegmentFile,
+    StoredFile,
     VariantInfo,
     name_segment,
     store,
@@ -82,7 +85,7 @@ def write_segments(
     if arrays and not (
         base and arrays.keys() <= {name for file in base.segments.values() for name in file.weights}
     ):
-        weights = store(directory, f"{name}/{WEIGHTS_NAME}", save_tensors(arrays))
+        weights = _write_weights(arrays, directory, f"{name}/{WEIGHTS_NAME}")
 
     info = VariantInfo(
         cuts=(inputs, *(graph.get_specs(cut) for cut in range(1, graph.num_stages + 1))),
@@ -153,6 +156,17 @@ def _write_graph(
     return SegmentFile(
         **msgspec.structs.asdict(stored), weights=list_detached_names(segment), any_batch=any_batch
     )
+
+
+def _write_weights(arrays: dict[str, np.ndarray], directory: Path, path: str) -> StoredFile:
+    """Write the file of a variant's weights, without a copy of it in memory. Raises OSError."""
+    try:
+        save_file(arrays, directory / path)
+    except SafetensorError as exc:
+        raise OSError(f"cannot write {directory / path}: {exc}") from exc
+    with (directory / path).open("rb") as file:
+        digest = hashlib.file_digest(file, "sha256").hexdigest()
+        return StoredFile(path=path, sha256=digest, num_bytes=file.tell())
 
 
 def _make_passthrough(specs: Sequence[TensorSpec]) -> onnx.ModelProto:

@@ -12,6 +12,7 @@ import os
 import tempfile
 from collections import Counter
 from collections.abc import Iterable, Iterator, Sequence
+from contextlib import contextmanager
 from copy import deepcopy
 from graphlib import TopologicalSorter
 from pathlib import Path
@@ -34,7 +35,13 @@ from drlctl.runtime.models.graph.basics import (
     read_attributes,
 )
 from drlctl.runtime.models.graph.cut_points import count_node_flops
-from drlctl.runtime.models.graph.trial import FATAL, open_trial_session
+from drlctl.runtime.models.graph.skeleton import make_skeleton, read_weights, restore_weights
+from drlctl.runtime.models.graph.trial import (
+    Weights,
+    make_trial_options,
+    open_serialised,
+    open_trial_session,
+)
 from drlctl.runtime.models.spec.formats import check_formats
 
 MIN_OPSET = 13
@@ -78,27 +85,47 @@ def read_graph(path: Path) -> onnx.ModelProto:
 
     Raises InvalidModel unless ONNX Runtime loads it too.
     """
+    model, content = parse_graph(path)
+    with _blame_file(path):
+        open_serialised(content, make_trial_options(model, optimised=False))
+    return model
+
+
+def parse_graph(path: Path) -> tuple[onnx.ModelProto, bytes]:
+    """Like `read_graph` without its trial session, but also with the model's bytes."""
     check_formats(path, path.name)
-    try:
-        model = onnx.load(path, format="protobuf", load_external_data=False)
-        for tensor in filter(external_data_helper.uses_external_data, _walk_tensors(model)):
+    with _blame_file(path):
+        content = path.read_bytes()
+        model = onnx.load_model_from_string(content)
+        external = list(filter(external_data_helper.uses_external_data, _walk_tensors(model)))
+        for tensor in external:
             _read_external(tensor, path)
-        if model.ByteSize() > MAX_BYTES:
+
+        # One that is listed twice is sent once.
+        outputs = {value.name: value for value in model.graph.output}
+        has_twins = len(outputs) < len(model.graph.output)
+        del model.graph.output[:]
+        model.graph.output.extend(outputs.values())
+
+        if external or has_twins:
+            content = model.SerializeToString()
+        if len(content) > MAX_BYTES:
             raise ValueError(
-                f"it has {model.ByteSize()} bytes with its weights, at most {MAX_BYTES} are allowed"
+                f"it has {len(content)} bytes with its weights, at most {MAX_BYTES} are allowed"
             )
-        open_trial_session(model, optimised=False)
+    return model, content
+
+
+@contextmanager
+def _blame_file(path: Path) -> Iterator[None]:
+    """Raise InvalidModel for any error of the block."""
+    try:
+        yield
     # Exceptions of the file system, protobuf, onnx and ONNX Runtime have no common base.
     except Exception as exc:
         raise InvalidModel(
             f"{path} is not an ONNX model that ONNX Runtime can load: {exc}"
         ) from exc
-
-    # One that is listed twice is sent once.
-    outputs = {value.name: value for value in model.graph.output}
-    del model.graph.output[:]
-    model.graph.output.extend(outputs.values())
-    return model
 
 
 def fix_size_input(model: onnx.ModelProto) -> None:
@@ -351,7 +378,9 @@ def simplified(model: onnx.ModelProto) -> onnx.ModelProto:
     processor.
     Raises the errors of ONNX Runtime.
     """
-    model = deepcopy(model)
+    is_folded = not detect_precision(model)
+    whole, model = model, make_skeleton(model) if is_folded else deepcopy(model)
+    weights = read_weights(whole, model)
     own = list_inputs(model)
     del model.graph.value_info[:], model.graph.input[:]
 
@@ -371,8 +400,8 @@ def simplified(model: onnx.ModelProto) -> onnx.ModelProto:
         value.type.tensor_type.ClearField("shape")
     _sort(model.graph)
     model = _upgrade_opset(model)
-    if not detect_precision(model):
-        model = _fold(model)
+    if is_folded:
+        model = _fold(model, weights)
 
     _make_activations_unsigned(model.graph)
     for number, node in enumerate(model.graph.node):
@@ -388,10 +417,11 @@ def record_shapes(model: onnx.ModelProto, example: Sequence[np.ndarray]) -> onnx
     A run shows them also where ONNX cannot infer them: for operators of other domains, and for
     shapes that depend on values.
     """
-    model = deepcopy(model)
+    whole, model = model, make_skeleton(model)
+    weights = read_weights(whole, model)
     del model.graph.value_info[:]
     feed = {value.name: tensor for value, tensor in zip(model.graph.input, example, strict=True)}
-    types = _find_element_types(model) | {
+    types = _find_element_types(model, weights) | {
         value.name: value.type.tensor_type.elem_type for value in model.graph.input
     }
     probe = deepcopy(model)
@@ -403,7 +433,8 @@ def record_shapes(model: onnx.ModelProto, example: Sequence[np.ndarray]) -> onnx
     probe.graph.output.extend(
         onnx.ValueInfoProto(name=f"drlctl_shape_{number}") for number in range(len(types))
     )
-    shapes = open_trial_session(probe, optimised=False).run(None, feed)
+    shapes = open_trial_session(probe, weights, optimised=False).run(None, feed)
+    del weights  # the result can have their memory
     values = {
         name: helper.make_tensor_value_info(name, types[name], shape.tolist())
         for name, shape in zip(types, shapes, strict=True)
@@ -412,17 +443,17 @@ def record_shapes(model: onnx.ModelProto, example: Sequence[np.ndarray]) -> onnx
         value.CopyFrom(values.pop(value.name, value))
 
     model.graph.value_info.extend(values.values())
-    return model
+    return restore_weights(model, whole)
 
 
-def _find_element_types(model: onnx.ModelProto) -> dict[str, int]:
+def _find_element_types(model: onnx.ModelProto, weights: Weights) -> dict[str, int]:
     """Name -> ONNX's element type, of each tensor that an operator computes."""
     probe = deepcopy(model)
     del probe.graph.output[:]
     probe.graph.output.extend(
         onnx.ValueInfoProto(name=name) for node in model.graph.node for name in node.output if name
     )
-    outputs = open_trial_session(probe, optimised=False).get_outputs()
+    outputs = open_trial_session(probe, weights, optimised=False).get_outputs()
     names = {
         value.name: value.type.removeprefix("tensor(").removesuffix(")")
         for value in outputs
@@ -515,9 +546,11 @@ def _make_activations_unsigned(graph: onnx.GraphProto) -> None:
                 graph.initializer.append(weights[each.input[2]])
 
 
-def _fold(model: onnx.ModelProto) -> onnx.ModelProto:
-    options = ort.SessionOptions()
-    options.log_severity_level = FATAL
+def _fold(model: onnx.ModelProto, weights: Weights) -> onnx.ModelProto:
+    """The model of a skeleton after ONNX Runtime's basic optimisations, with its weights inside."""
+    options = make_trial_options(model, weights)
+    options.intra_op_num_threads = 0  # all cores compute the constants
+    options.add_session_config_entry("session.disable_prepacking", "1")  # the session never runs
     options.graph_optimization_level = ort.GraphOptimizationLevel.ORT_ENABLE_BASIC
     with tempfile.TemporaryDirectory() as folder:
         path = Path(folder) / "folded.onnx"

@@ -8,6 +8,7 @@ separate it.
 
 from __future__ import annotations
 
+import math
 from collections.abc import Collection, Mapping, Sequence
 from copy import deepcopy
 from functools import cached_property
@@ -19,6 +20,7 @@ from onnx import helper
 from drlctl.runtime.errors import InvalidModel
 from drlctl.runtime.messages import TensorSpec
 from drlctl.runtime.models.graph.basics import collect_values, collect_weights, list_reads
+from drlctl.runtime.models.graph.skeleton import make_skeleton, replace_weights, restore_weights
 
 IR_VERSION = 10
 """ONNX IR version of the segments. ONNX Runtime 1.18 and later can load it."""
@@ -43,7 +45,8 @@ class StagedGraph:
         exit_ends: Sequence[int],
         declared: Sequence[onnx.ValueInfoProto] = (),
     ) -> None:
-        self.model = onnx.shape_inference.infer_shapes(model, strict_mode=not declared)
+        inferred = onnx.shape_inference.infer_shapes(make_skeleton(model), strict_mode=not declared)
+        self.model = restore_weights(inferred, model)
         self.cuts = tuple(tuple(cut) for cut in cuts)
         self.exit_outputs = tuple(tuple(outputs) for outputs in exit_outputs)
         self.exit_ends = tuple(exit_ends)
@@ -89,10 +92,16 @@ class StagedGraph:
     @property
     def size_bytes(self) -> int:
         """Size of the whole graph with its weights, in the form in which segments are stored."""
-        model = deepcopy(self.model)
+        model = replace_weights(self.model, ())
         del model.graph.value_info[:]
         _strip(model.graph)
-        return int(model.ByteSize())
+
+        # Protobuf serialises a message to tell its size, so it gets one weight at a time.
+        weights = self.model.graph.initializer
+        weight_bytes = sum(_count_field_bytes(weight.ByteSize()) for weight in weights)
+        graph_bytes = _count_field_bytes(model.graph.ByteSize() + weight_bytes)
+        model.ClearField("graph")
+        return int(model.ByteSize()) + graph_bytes
 
     @cached_property
     def ranks(self) -> dict[str, int]:
@@ -208,7 +217,7 @@ class StagedGraph:
     @cached_property
     def _inferred(self) -> dict[str, onnx.ValueInfoProto]:
         """The shapes that follow from the declared inputs."""
-        model = deepcopy(self.model)
+        model = make_skeleton(self.model)
         del model.graph.value_info[:], model.graph.input[:], model.graph.output[:]
         model.graph.input.extend(self.declared)
         return collect_values(onnx.shape_inference.infer_shapes(model, data_prop=True).graph)
@@ -244,6 +253,11 @@ def has_fixed_shape(value: onnx.ValueInfoProto) -> bool:
     """Whether the lengths of all axes of a tensor are known."""
     kind = value.type.tensor_type
     return kind.HasField("shape") and all(extent.HasField("dim_value") for extent in kind.shape.dim)
+
+
+def _count_field_bytes(message_bytes: int) -> int:
+    """The size of a message inside another: a tag, its length in groups of 7 bits, and itself."""
+    return 1 + max(1, math.ceil(message_bytes.bit_length() / 7)) + message_bytes
 
 
 def _strip(graph: onnx.GraphProto) -> None:

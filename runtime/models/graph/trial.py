@@ -5,7 +5,6 @@ from __future__ import annotations
 import math
 import os
 from collections.abc import Iterator, Mapping, Sequence
-from copy import deepcopy
 from types import MappingProxyType
 
 import numpy as np
@@ -14,6 +13,7 @@ import onnxruntime as ort
 from onnx import helper
 
 from drlctl.runtime.models.graph.basics import collect_values
+from drlctl.runtime.models.graph.skeleton import make_skeleton, read_weights
 
 Inputs = Sequence[np.ndarray]
 """All inputs of one request, with a batch of one."""
@@ -33,6 +33,23 @@ def open_trial_session(
 
     Raises ONNX Runtime's own exceptions, whose only common base is Exception.
     """
+    options = make_trial_options(model, weights, optimised=optimised)
+    return open_serialised(model.SerializeToString(), options)
+
+
+def open_serialised(content: bytes, options: ort.SessionOptions) -> ort.InferenceSession:
+    """Like `open_trial_session`, for the bytes of a model."""
+    session = ort.InferenceSession(
+        content, options, providers=["CPUExecutionProvider"], enable_fallback=0
+    )
+    session._model_bytes = None  # it would keep them for a change of providers
+    return session
+
+
+def make_trial_options(
+    model: onnx.ModelProto, weights: Weights = NO_WEIGHTS, *, optimised: bool = True
+) -> ort.SessionOptions:
+    """The options of a trial session. The weights must be kept until it is open."""
     options = ort.SessionOptions()
     options.intra_op_num_threads = 1
     options.log_severity_level = FATAL
@@ -41,6 +58,8 @@ def open_trial_session(
     options.add_session_config_entry(
         "session.model_external_initializers_file_folder_path", os.devnull
     )
+    # An arena would keep the memory of weights that were rearranged.
+    options.add_session_config_entry("session.use_device_allocator_for_initializers", "1")
     if not optimised:
         options.graph_optimization_level = ort.GraphOptimizationLevel.ORT_DISABLE_ALL
 
@@ -52,9 +71,7 @@ def open_trial_session(
     options.add_external_initializers(
         outside, [ort.OrtValue.ortvalue_from_numpy(weights[name]) for name in outside]
     )
-    return ort.InferenceSession(
-        model.SerializeToString(), options, providers=["CPUExecutionProvider"], enable_fallback=0
-    )
+    return options
 
 
 # ----------------------------------------------------------------
@@ -74,11 +91,12 @@ def observe(
     """
     known = collect_values(model.graph)
     inputs = [value.name for value in model.graph.input]
+    opened = make_skeleton(model)
+    weights = read_weights(model, opened)
     for group in _split_groups([known[name] for name in names if name not in inputs]):
-        opened = deepcopy(model)
         del opened.graph.output[:]
         opened.graph.output.extend(group)
-        session = open_trial_session(opened)
+        session = open_trial_session(opened, weights)
         wanted = [value.name for value in group]
         for example in examples:
             yield dict(

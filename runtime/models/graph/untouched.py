@@ -13,7 +13,7 @@ import onnx
 
 from drlctl.runtime.artifacts.tensor_types import to_message
 from drlctl.runtime.errors import InvalidModel
-from drlctl.runtime.models.graph.trial import open_trial_session
+from drlctl.runtime.models.graph.trial import make_trial_options, open_serialised
 
 Untouched = Callable[[Sequence[np.ndarray]], dict[str, np.ndarray]]
 """The model's own inputs -> its outputs by name, as messages carry them.
@@ -22,13 +22,13 @@ Raises InvalidModel if the model fails.
 """
 
 
-def wrap_onnx_model(model: onnx.ModelProto) -> Untouched:
+def wrap_onnx_model(model: onnx.ModelProto, content: bytes = b"") -> Untouched:
     """Wrap an ONNX model as a function that runs it with ONNX Runtime's default optimisations.
 
-    Raises InvalidModel if it does not load.
+    `content`: the serialised model, if the caller has it. Raises InvalidModel if it does not load.
     """
     try:
-        session = open_trial_session(model)
+        session = open_serialised(content or model.SerializeToString(), make_trial_options(model))
     except Exception as exc:  # ONNX Runtime's exceptions have no common base
         raise InvalidModel(f"ONNX Runtime cannot load the model: {exc}") from exc
     inputs = [value.name for value in session.get_inputs()]

@@ -7,20 +7,21 @@ sessions are the same as with weights inside.
 
 from __future__ import annotations
 
-from copy import deepcopy
-
 import numpy as np
 import onnx
-from onnx import numpy_helper
+from onnx import TensorProto
 
 from drlctl.runtime.models.graph.basics import APPENDED
+from drlctl.runtime.models.graph.skeleton import (
+    LAYER_TYPES,
+    is_large,
+    read_weights,
+    refer_to_weights,
+)
 from drlctl.runtime.models.graph.staged_graph import StagedGraph
 
-MIN_DETACHED_BYTES = 1024
-"""Smaller tensors stay in the graph, because shape inference needs shapes, axes and scales."""
-
-_DTYPES = frozenset(("float32", "float16", "int8", "uint8", "int32", "int64"))
-"""Dtypes that both safetensors and numpy support."""
+_TYPES = (*LAYER_TYPES, TensorProto.INT32, TensorProto.INT64)
+"""Types that both safetensors and numpy support."""
 
 
 def detach_weights(graph: StagedGraph) -> tuple[StagedGraph, dict[str, np.ndarray]]:
@@ -29,18 +30,12 @@ def detach_weights(graph: StagedGraph) -> tuple[StagedGraph, dict[str, np.ndarra
     The heads of fitted exits stay in the graph, because they differ between resolutions that share
     all other weights.
     """
-    model = deepcopy(graph.model)
-    arrays = {}
-    for tensor in model.graph.initializer:
-        array = numpy_helper.to_array(tensor)
-        if (
-            array.nbytes >= MIN_DETACHED_BYTES
-            and array.dtype.name in _DTYPES
-            and not tensor.name.startswith(APPENDED)
-        ):
-            arrays[tensor.name] = array
-            tensor.CopyFrom(_make_reference(tensor))
-    return graph.replace_model(model, renamed={}), arrays
+    thin = refer_to_weights(graph.model, _is_detached)
+    return graph.replace_model(thin, renamed={}), read_weights(graph.model, thin)
+
+
+def _is_detached(tensor: TensorProto) -> bool:
+    return tensor.data_type in _TYPES and is_large(tensor) and not tensor.name.startswith(APPENDED)
 
 
 def list_detached_names(segment: onnx.ModelProto) -> tuple[str, ...]:
@@ -48,16 +43,5 @@ def list_detached_names(segment: onnx.ModelProto) -> tuple[str, ...]:
     return tuple(
         tensor.name
         for tensor in segment.graph.initializer
-        if tensor.data_location == onnx.TensorProto.EXTERNAL
+        if tensor.data_location == TensorProto.EXTERNAL
     )
-
-
-def _make_reference(tensor: onnx.TensorProto) -> onnx.TensorProto:
-    """A reference with a tensor's name, type and shape.
-
-    ONNX requires a location, but it is never opened.
-    """
-    reference = onnx.TensorProto(name=tensor.name, data_type=tensor.data_type, dims=tensor.dims)
-    reference.data_location = onnx.TensorProto.EXTERNAL
-    reference.external_data.add(key="location", value="weights")
-    return reference

@@ -11,13 +11,10 @@ from onnx import helper
 from drlctl.runtime.artifacts.examples import draw_examples
 from drlctl.runtime.artifacts.manifest import count_payload_bytes
 from drlctl.runtime.messages import TensorSpec
+from drlctl.runtime.models.graph.skeleton import MIN_DETACHED_BYTES
 from drlctl.runtime.models.graph.staged_graph import StagedGraph
 from drlctl.runtime.models.graph.trial import open_trial_session
-from drlctl.runtime.models.graph.weights import (
-    MIN_DETACHED_BYTES,
-    detach_weights,
-    list_detached_names,
-)
+from drlctl.runtime.models.graph.weights import detach_weights, list_detached_names
 from drlctl.runtime.models.quantise.graph_variants import int8
 from tests.support.models.graphs import SHAPE, assert_splits_transparently, chain_of_blocks, run
 from tests.support.models.stages import stage
