@@ -513,7 +513,9 @@ class Engine:
         optimised = None
         data = self._read(segment)
         kept = self._find_kept(variant, segment)
-        if kept and (found := read_kept(kept)):
+        loaded = self._weights.get(info.weights)
+        is_optimised = loaded is not None and data in (loaded.optimised or ())
+        if kept and not is_optimised and (found := read_kept(kept)):
             data, weights, _ = found
             optimised = {data: found}
         elif segment.weights:

@@ -110,7 +110,7 @@ def optimise(data: bytes, options: ort.SessionOptions, kept: Path | None) -> Opt
     Raises OSError without room for temporary files, ValueError or KeyError for weights that cannot
     be read, and the errors of ONNX Runtime.
     """
-    with tempfile.TemporaryDirectory(prefix="drlctl-") as folder:
+    with tempfile.TemporaryDirectory(prefix="drlctl-", ignore_cleanup_errors=True) as folder:
         graph_path = Path(folder, "graph.onnx")
         weights_path = Path(folder, WEIGHTS_NAME)
         options.optimized_model_filepath = str(graph_path)
@@ -119,24 +119,34 @@ def optimise(data: bytes, options: ort.SessionOptions, kept: Path | None) -> Opt
         )
         options.add_session_config_entry("session.disable_prepacking", "1")
         ort.InferenceSession(data, options, providers=["CPUExecutionProvider"], enable_fallback=0)
-        optimised = graph_path.read_bytes()
-        weights = memoryview(weights_path.read_bytes())
+        data = graph_path.read_bytes()
+        optimised = _share(data, _map_file(weights_path))
+        if kept is not None:
+            with suppress(OSError):
+                _keep(weights_path, data, kept)
+    return optimised
 
-    if kept is not None:
-        # The checksum exposes an interrupted write. The old file is unlinked, because another node
-        # may have it mapped.
-        with suppress(OSError):
-            kept.unlink(missing_ok=True)
-            if shutil.disk_usage(kept.parent).free > ROOM_FACTOR * len(weights):
-                with kept.open("xb") as file:
-                    file.writelines(
-                        [
-                            weights,
-                            optimised,
-                            TRAILER.pack(len(weights), zlib.crc32(optimised, zlib.crc32(weights))),
-                        ]
-                    )
-    return _share(optimised, weights)
+
+def _keep(weights_path: Path, graph: bytes, kept: Path) -> None:
+    """Make a file of weights the kept one, if there is room. Raises OSError."""
+    kept.unlink(missing_ok=True)  # it is not overwritten, because another node may have it mapped
+    weight_bytes = weights_path.stat().st_size
+    if shutil.disk_usage(kept.parent).free <= ROOM_FACTOR * weight_bytes:
+        return
+
+    # The checksum exposes an interrupted write.
+    checksum = zlib.crc32(graph, zlib.crc32(_map_file(weights_path)))
+    with weights_path.open("ab") as file:
+        file.writelines([graph, TRAILER.pack(weight_bytes, checksum)])
+    try:
+        weights_path.rename(kept)
+    except OSError:  # they are in different file systems
+        with weights_path.open("rb") as source, kept.open("xb") as target:
+            shutil.copyfileobj(source, target)
+
+
+def _map_file(path: Path) -> memoryview:
+    return np.memmap(path, mode="r").data
 
 
 def name_kept(*hashes: str) -> str:
@@ -152,7 +162,7 @@ def name_kept(*hashes: str) -> str:
 def read_kept(kept: Path) -> OptimisedGraph | None:
     """What `optimise` has kept; None if that is missing or damaged."""
     with suppress(OSError, ValueError, KeyError, DecodeError, struct.error):
-        content = np.memmap(kept, mode="r").data
+        content = _map_file(kept)
         offset, checksum = TRAILER.unpack(content[-TRAILER.size :])
         if zlib.crc32(content[: -TRAILER.size]) == checksum:
             return _share(bytes(content[offset : -TRAILER.size]), content)
@@ -180,7 +190,7 @@ def _share(optimised: bytes, content: memoryview) -> OptimisedGraph:
         if name in kernels and array.dtype == np.float32
     }
     others = {
-        name: ort.OrtValue.ortvalue_from_numpy(array)
+        name: ort.OrtValue.ortvalue_from_numpy(_copy_aligned(array))
         for name, array in weights.items()
         if name not in shared
     }
@@ -188,7 +198,7 @@ def _share(optimised: bytes, content: memoryview) -> OptimisedGraph:
 
 
 def _read_tensor(weights: memoryview, tensor: bytes) -> np.ndarray:
-    """The values of a tensor with external data."""
+    """The values of a tensor with external data, as a view of `weights`."""
     place = {
         read_field(entry, KEY)[0].decode(): read_field(entry, VALUE)[0].decode()
         for entry in read_field(tensor, TENSOR_PLACE)
@@ -198,8 +208,7 @@ def _read_tensor(weights: memoryview, tensor: bytes) -> np.ndarray:
             f"expected optimised weights in {WEIGHTS_NAME!r}, got {place['location'][:100]!r}"
         )
 
-    content = _allocate_aligned(int(place["length"]))
-    content[:] = np.frombuffer(weights, np.uint8, len(content), int(place.get("offset", 0)))
+    content = np.frombuffer(weights, np.uint8, int(place["length"]), int(place.get("offset", 0)))
     return content.view(DTYPES[read_field(tensor, TENSOR_TYPE)[0]]).reshape(
         read_field(tensor, TENSOR_SHAPE)
     )
@@ -207,16 +216,21 @@ def _read_tensor(weights: memoryview, tensor: bytes) -> np.ndarray:
 
 def _intern_tensor(array: np.ndarray) -> ort.OrtValue:
     """The process's one copy of a tensor with this shape and these values."""
-    own = ort.OrtValue.ortvalue_from_numpy(array)
-    known = _IN_MEMORY.setdefault((array.shape, zlib.crc32(array.data)), own)
+    key = (array.shape, zlib.crc32(array.data))
+    known = _IN_MEMORY.get(key)
     # Checksums can collide.
-    if known is own or np.array_equal(known.numpy().view(np.uint32), array.view(np.uint32)):
+    if known is not None and np.array_equal(known.numpy().view(np.uint32), array.view(np.uint32)):
         return known
+
+    own = ort.OrtValue.ortvalue_from_numpy(_copy_aligned(array))
+    _IN_MEMORY.setdefault(key, own)
     return own
 
 
-def _allocate_aligned(num_bytes: int) -> np.ndarray:
-    """Bytes that begin at a cache line, as ONNX Runtime's own would."""
-    room = np.empty(num_bytes + CACHE_LINE_BYTES, np.uint8)
+def _copy_aligned(array: np.ndarray) -> np.ndarray:
+    """A copy that begins at a cache line, as ONNX Runtime's own would."""
+    room = np.empty(array.nbytes + CACHE_LINE_BYTES, np.uint8)
     start = -room.ctypes.data % CACHE_LINE_BYTES
-    return room[start : start + num_bytes]
+    copy = room[start : start + array.nbytes].view(array.dtype).reshape(array.shape)
+    copy[...] = array
+    return copy

@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
+import errno
 import gc
 import shutil
 import tempfile
 import threading
 from pathlib import Path
-from unittest.mock import patch
+from unittest.mock import Mock, patch
 
 import numpy as np
 import pytest
@@ -323,9 +324,17 @@ def test_all_sessions_share_one_copy_of_the_kernels_until_the_last_is_unloaded(
 
 
 @pytest.mark.usefixtures("sharing")
+@pytest.mark.parametrize("has_one_file_system", [True, False])
 def test_a_stored_network_is_optimised_again_only_after_damage_or_an_upgrade(
-    engine: Engine, digits_model: Path, tmp_path: Path
+    engine: Engine,
+    digits_model: Path,
+    tmp_path: Path,
+    monkeypatch: pytest.MonkeyPatch,
+    *,
+    has_one_file_system: bool,
 ) -> None:
+    if not has_one_file_system:
+        monkeypatch.setattr(Path, "rename", Mock(side_effect=OSError(errno.EXDEV, "cross-device")))
     store = ArtifactStore(tmp_path, 1 << 30)
     for file in list_stored_files(engine.manifest):
         store.keep(file.sha256, (digits_model / file.path).read_bytes())
