@@ -11,6 +11,8 @@ import math
 import time
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator
+from functools import partial
+from typing import TypeVar
 
 from drlctl.runtime.artifacts.manifest import Manifest, StoredFile, parse_manifest
 from drlctl.runtime.artifacts.store import ArtifactStore
@@ -34,6 +36,8 @@ AGAIN_S = 1.0
 QUEUE_S = 0.03
 """The delay that a download may add to its link."""
 SMALLEST_WINDOW_BYTES = 4096
+
+T = TypeVar("T")
 
 
 class DownloadWindow:
@@ -104,7 +108,7 @@ def fetch_parts(
 ) -> None:
     """Bring what is missing of these files onto the disk, with little memory.
 
-    `fetch_file` verifies each, and has the same errors. `on_progress` gets the bytes that are
+    `ensure_file` verifies each, and has the same errors. `on_progress` gets the bytes that are
     there, and the total, of the files that were incomplete. So does the controller.
     """
     by_hash = {file.sha256: file for file in files}
@@ -119,17 +123,32 @@ def fetch_parts(
         before_bytes += file.num_bytes
 
 
-def fetch_file(session: Session | None, file: StoredFile, store: ArtifactStore) -> bytes:
-    """The verified content of a file, which is fetched into the store unless that has it.
+def ensure_file(session: Session | None, file: StoredFile, store: ArtifactStore) -> None:
+    """Fetch a file into the store, unless that has it intact. It needs little memory.
 
     `session`: None to fetch nothing.
 
     Raises UnknownModel if it is unavailable, PeerLost, WrongContent if its bytes are wrong twice,
     NotStored.
     """
-    if (data := store.read(file.sha256)) is None:
-        data = _download(session, file, store)
-        store.keep(file.sha256, data)
+
+    def receive(source: Session) -> None:
+        fetch_parts(source, [file], store)
+        try:
+            store.keep_parts(file.sha256)
+        except WrongContent as exc:
+            if not store.verify(file.sha256):  # another node with this store may have finished it
+                raise WrongContent(f"{source.address}: {exc}") from exc
+
+    if not store.verify(file.sha256):
+        _download(session, file, receive)
+
+
+def fetch_file(session: Session | None, file: StoredFile, store: ArtifactStore) -> bytes:
+    """The verified content of a file. Fetches and raises like `ensure_file`."""
+    ensure_file(session, file, store)
+    if (data := store.read(file.sha256)) is None:  # another process has evicted it
+        raise _make_missing_error(file)
     return data
 
 
@@ -138,31 +157,27 @@ def fetch_small(session: Session | None, file: StoredFile, store: ArtifactStore)
     if not file.num_bytes:
         return b""
     if (data := store.unsaved.get(file.sha256) or store.read(file.sha256)) is None:
-        data = store.unsaved[file.sha256] = _download(session, file, None)
+        data = store.unsaved[file.sha256] = _download(session, file, partial(_receive, file))
         store.keep_unsaved()
     return data
 
 
-def _download(session: Session | None, file: StoredFile, parts: ArtifactStore | None) -> bytes:
-    """Download and verify a file, with a second try if its bytes are wrong.
-
-    `parts` keeps the chunks; None: they stay in memory.
-    """
+def _download(session: Session | None, file: StoredFile, receive: Callable[[Session], T]) -> T:
+    """Download a file with `receive`, and a second time if its bytes are wrong."""
     if session is None:
-        raise MissingFile(f"file {file.path} (sha256 {file.sha256[:12]}) is missing or corrupt")
+        raise _make_missing_error(file)
     try:
-        return _receive(session, file, parts)
+        return receive(session)
     except WrongContent:
-        return _receive(session, file, parts)
+        return receive(session)
 
 
-def _receive(session: Session, file: StoredFile, parts: ArtifactStore | None) -> bytes:
-    if parts is None:
-        data = b"".join(chunk for _, chunk in _receive_chunks(session, file, 0))
-    else:
-        fetch_parts(session, [file], parts)
-        data = parts.read_beginning(file.sha256)
-        parts.drop_parts(file.sha256)
+def _make_missing_error(file: StoredFile) -> MissingFile:
+    return MissingFile(f"file {file.path} (sha256 {file.sha256[:12]}) is missing or corrupt")
+
+
+def _receive(file: StoredFile, session: Session) -> bytes:
+    data = b"".join(chunk for _, chunk in _receive_chunks(session, file, 0))
     if (digest := hashlib.sha256(data).hexdigest()) != file.sha256:
         raise WrongContent(
             f"expected a file with sha256 {file.sha256[:12]} from {session.address}, got one with"

@@ -25,7 +25,7 @@ from pathlib import Path
 
 from drlctl.runtime.artifacts.manifest import Manifest, StoredFile
 from drlctl.runtime.errors import MissingFile, NotStored, WrongContent
-from drlctl.runtime.storage.files import write_atomically
+from drlctl.runtime.storage.files import rename_durably, write_atomically
 
 log = logging.getLogger(__name__)
 
@@ -68,17 +68,27 @@ class ArtifactStore:
         self._touch(path)
         return data
 
+    def verify(self, sha256: str) -> bool:
+        """Whether `read` would return the file. It needs little memory."""
+        path = self.directory / sha256
+        try:
+            digest = _hash_file(path)
+        except OSError:
+            return False
+        if digest != sha256:
+            _remove(path)
+            return False
+        self._touch(path)
+        return True
+
     def read_part(self, sha256: str, offset: int, num_bytes: int) -> tuple[bytes, int] | None:
         """At most `num_bytes` bytes from `offset` on, and the size of the whole file.
 
         The result is None if it is missing.
         Only the first part verifies the file, because receivers verify it after the last part.
         """
-        if offset == 0:
-            whole = self.read(sha256)
-            if whole is None:
-                return None
-            return whole[:num_bytes], len(whole)
+        if offset == 0 and not self.verify(sha256):
+            return None
 
         try:
             with (self.directory / sha256).open("rb") as file:
@@ -120,13 +130,6 @@ class ArtifactStore:
                 self.keep(sha256, data)
                 del self.unsaved[sha256]
 
-    def read_beginning(self, sha256: str) -> bytes:
-        """Read the beginning of a file, as far as `add_part` has stored it. It is not verified."""
-        try:
-            return (self.directory / f".{sha256}").read_bytes()
-        except OSError:
-            return b""
-
     def count_bytes(self, sha256: str) -> int:
         """The size of a file, or else of its beginning. It is not verified."""
         for name in (sha256, f".{sha256}"):
@@ -151,6 +154,31 @@ class ArtifactStore:
             raise NotStored(
                 f"cannot store file {sha256[:12]} in {self.directory}: {exc.strerror}"
             ) from exc
+
+    def keep_parts(self, sha256: str) -> None:
+        """Verify what `add_part` has stored of a file, and make it that file.
+
+        Evicts and raises like `keep`. No parts remain.
+        """
+        parts = self.directory / f".{sha256}"
+        path = self.directory / sha256
+        try:
+            # An empty file has no parts, and another node may have taken them.
+            self.add_part(sha256, 0, b"")
+            if (digest := _hash_file(parts)) != sha256:
+                raise WrongContent(
+                    f"expected a file with sha256 {sha256[:12]}, got one with {digest[:12]}"
+                )
+            with self._lock:
+                self._make_room(sha256, parts.stat().st_size)
+                rename_durably(parts, path)
+        except OSError as exc:
+            raise NotStored(
+                f"cannot store file {sha256[:12]} in {self.directory}: {exc.strerror}"
+            ) from exc
+        finally:
+            self.drop_parts(sha256)
+        self._touch(path)
 
     def drop_parts(self, sha256: str) -> None:
         """Remove what `add_part` has stored of a file."""
@@ -185,7 +213,7 @@ class ArtifactStore:
 
         Raises NotStored, without evicting any, if that is impossible.
         """
-        kept = [entry for entry in self._list_kept() if entry[2].name != sha256]
+        kept = [entry for entry in self._list_kept() if entry[2].name.lstrip(".") != sha256]
         held = frozenset[str]().union(*self._held.values())
         excess = sum(size for _, size, _ in kept) + num_bytes - self._max_bytes
         victims = []
@@ -246,6 +274,11 @@ def list_stored_files(manifest: Manifest) -> list[StoredFile]:
         for file in (*info.segments.values(), info.weights)
         if file is not None
     ]
+
+
+def _hash_file(path: Path) -> str:
+    with path.open("rb") as file:
+        return hashlib.file_digest(file, "sha256").hexdigest()
 
 
 def _remove(path: Path) -> None:

@@ -71,14 +71,19 @@ def replace_atomically(path: Path) -> Iterator[Path]:
     temporary = Path(name)
     try:
         yield temporary
-        with _ignore_unsupported():
-            temporary.chmod(0o600)  # the writer may have put a file of its own there
-        with temporary.open("r+b") as file, _ignore_unsupported():
-            os.fsync(file.fileno())
-        os.replace(temporary, path)
+        rename_durably(temporary, path)
     except BaseException:
         temporary.unlink(missing_ok=True)
         raise
+
+
+def rename_durably(temporary: Path, path: Path) -> None:
+    """The last step of `write_atomically`, for a finished file beside `path`. Raises OSError."""
+    with _ignore_unsupported():
+        temporary.chmod(0o600)  # the writer may have put a file of its own there
+    with temporary.open("r+b") as file, _ignore_unsupported():
+        os.fsync(file.fileno())
+    os.replace(temporary, path)
     _sync(path.parent)
 
 

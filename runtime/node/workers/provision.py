@@ -11,7 +11,7 @@ from pathlib import Path
 
 import numpy as np
 
-from drlctl.runtime.artifacts.fetch import fetch_file
+from drlctl.runtime.artifacts.fetch import ensure_file
 from drlctl.runtime.artifacts.losses import Allowance
 from drlctl.runtime.artifacts.manifest import Manifest, load_manifest
 from drlctl.runtime.artifacts.segments import list_files
@@ -117,18 +117,18 @@ class Provision:
         its disk. An edge or cloud is then "hurried", unless the site emulates something: it loads
         only whole networks, so that it serves sooner. Its SpeedMeter loads the other segments
         later. The returned event tells the node that it has the model.
-        Raises the errors of `fetch_file` and of `WorkerSupervisor.call`.
+        Raises the errors of `ensure_file` and of `WorkerSupervisor.call`.
         """
         config = self._config
         is_hurried = (
             session is None and config.tier != "device" and not config.topology.describe_emulation()
         )
         for file in list_files(manifest, config.tier, plan.absent):
-            # `fetch_file` also verifies a stored file. A hurried node skips the full model's
+            # `ensure_file` also verifies a stored file. A hurried node skips the full model's
             # weights, which the engine verifies on use.
             is_skipped = is_hurried and file == manifest.variants[manifest.full_variant].weights
             if not is_skipped or self.store.count_bytes(file.sha256) != file.num_bytes:
-                fetch_file(session, file, self.store)
+                ensure_file(session, file, self.store)
 
         return_free_memory()
         key = f"{manifest.model}@{manifest.version}"
@@ -138,11 +138,11 @@ class Provision:
         return self._load(LoadModel(key, manifest, plan=plan, is_hurried=is_hurried))
 
     def restore_files(self, session: Session) -> None:
-        """Fetch the loaded models' files that are missing or damaged. Raises like `fetch_file`."""
+        """Fetch the loaded models' files that are missing or damaged. Raises like `ensure_file`."""
         for call in reversed(list(self.workers.models.values())):  # the controller has the newest
             if call.plan is not None:
                 for file in list_files(call.manifest, self._config.tier, call.plan.absent):
-                    fetch_file(session, file, self.store)
+                    ensure_file(session, file, self.store)
 
     def is_loaded(self, manifest: Manifest, plan: MemoryPlan) -> bool:
         """Whether the worker has this version as planned."""

@@ -218,4 +218,37 @@ def test_only_files_that_are_not_held_make_room_on_a_full_disk(tmp_path: Path) -
 def test_a_first_download_makes_the_folders_of_the_store(tmp_path: Path) -> None:
     store = make_store(tmp_path / "machine" / "files")
     store.add_part(sha256(b"weights"), 0, b"wei")
-    assert store.read_beginning(sha256(b"weights")) == b"wei"
+    assert store.count_bytes(sha256(b"weights")) == 3
+
+
+@pytest.mark.parametrize("data", [b"weights", b""])
+def test_finished_parts_become_the_file_and_need_room_only_once(
+    tmp_path: Path, data: bytes
+) -> None:
+    store = make_store(tmp_path, max_bytes=7)
+    for offset in range(len(data)):
+        store.add_part(sha256(data), offset, data[offset : offset + 1])
+    store.hold("node", [sha256(data)])
+    store.keep_parts(sha256(data))
+    assert (store.read(sha256(data)), os.listdir(tmp_path)) == (data, [sha256(data)])
+
+
+@pytest.mark.parametrize(
+    ("data", "max_bytes", "error"), [(b"weighty", 7, WrongContent), (b"weights", 6, NotStored)]
+)
+def test_parts_that_are_wrong_or_too_large_leave_nothing(
+    tmp_path: Path, data: bytes, max_bytes: int, error: type[Exception]
+) -> None:
+    store = make_store(tmp_path, max_bytes)
+    store.add_part(sha256(b"weights"), 0, data)
+    with pytest.raises(error):
+        store.keep_parts(sha256(b"weights"))
+    assert os.listdir(tmp_path) == []
+
+
+def test_a_file_that_fails_its_verification_is_removed(tmp_path: Path) -> None:
+    store, name = make_store(tmp_path), sha256(b"weights")
+    store.keep(name, b"weights")
+    assert store.verify(name)
+    (tmp_path / name).write_bytes(b"weighty")
+    assert (store.verify(name), has(store, name), store.verify(name)) == (False, False, False)
