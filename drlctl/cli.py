@@ -139,6 +139,9 @@ class Command(TyperCommand):
 
 
 def _call(command: Callable[[], object]) -> object:
+    from drlctl.runtime.host.logs import guard_plain_warnings
+
+    guard_plain_warnings()
     try:
         with raise_on_signal():
             return command()
@@ -212,9 +215,6 @@ def options(
     ] = None,
 ) -> None:
     """Options of drlctl itself."""
-    from drlctl.runtime.host.logs import guard_plain_warnings
-
-    guard_plain_warnings()
     if allow:
         from drlctl.runtime.training.access import ALLOW_VARIABLE, list_allowed_names
 
@@ -232,11 +232,18 @@ def run() -> None:
 
 
 def _run_command() -> None:
-    """The commands that restart a machine skip the parser, whose imports take a quarter longer."""
+    """Plain `status` and the commands that restart a machine skip the parser.
+
+    With its imports, they would take a quarter longer.
+    """
     try:
         match sys.argv[1:]:
             case ["init"]:
                 _call(init.command)
+            case ["status"]:
+                _call(status.command)
+            case ["serve", "--site", folder, *rest] if rest in ([], ["--exit-with-parent"]):
+                _call(partial(serve.command, site=Path(folder), exit_with_parent=bool(rest)))
             case ["join", "--folder", folder, *rest] if (
                 rest in ([], ["--exit-with-parent"]) and "DRLCTL_TOKEN" not in os.environ
             ):
