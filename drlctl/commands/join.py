@@ -307,7 +307,8 @@ def _enrol(folder: Path, given: FirstBoot, *, needs_node: bool) -> Machine:
     """
     from msgspec.structs import replace
 
-    from drlctl.operate.joined_node import configure_pages, make_node_config
+    from drlctl.operate.joined_node import configure_pages
+    from drlctl.operate.member_config import make_node_config
     from drlctl.site.first_boot import FIRST_BOOT_NAME, FirstBoot, read_first_boot
     from drlctl.site.machine import read_machine, save_machine
 

@@ -27,6 +27,7 @@ from drlctl.commands.targets import split_targets
 from drlctl.console.completion import complete_target
 from drlctl.console.output import note, print_line, print_text
 from drlctl.runtime.host.advice import quote
+from drlctl.runtime.host.imports import import_for_good
 
 if TYPE_CHECKING:
     from drlctl.envs.scenario import Scenario
@@ -93,42 +94,50 @@ def command(
     If the scenario has a training job, its weights are saved in --out. If that job trains the
     served model, as in `train-and-serve`, each better version is released without downtime.
     """
-    from drlctl.agents.learned.bundle import load_bundle
-    from drlctl.operate.local_site import launch_site
-    from drlctl.operate.restarts import keep_running
-    from drlctl.operate.status import wait_for_verdicts
-    from drlctl.operate.stopping import mark_running
-    from drlctl.policy.model_policy import ModelPolicy
-    from drlctl.runtime.host.logs import configure
-    from drlctl.runtime.host.platforms import require_posix
-    from drlctl.runtime.storage.files import get_log_dir
-    from drlctl.site.folder import find_site_dir
-    from drlctl.workflows.comparison.policies import make_learned_rule
-    from drlctl.workflows.jobs.beside_requests import attend_job
-    from drlctl.workflows.modelling.building import resolve_models
-    from drlctl.workflows.modelling.question import ask_preprocessing
-    from drlctl.workflows.playground import Playground
-    from drlctl.workflows.serving import choose_http_address, choose_scenario, occupy_temporary_site
+    from drlctl.operate.site_launcher import start_launcher
 
-    require_posix()
-    configure()
-    trained = load_bundle(bundle) if bundle is not None else None
-    goals = list_goal_settings(slo, on_time, traffic, energy, degrade=degrade)
-    given = split_targets(targets)
-    models = resolve_models(given.models, samples, preprocess, ask_preprocessing)
-    chosen = choose_scenario(given.scenario, [*(settings or ()), *goals], models, trained)
-    policies = []
-    tau = None
-    if trained is not None:
-        if policy and not chosen.other_models:
-            raise typer.BadParameter(
-                f"the bundle decides for {chosen.model}; give only one of the two",
-                param_hint="--policy",
-            )
-        policies.append(ModelPolicy(trained))
-        tau = make_learned_rule(trained, chosen)
-    logs = (logs or get_log_dir()).absolute()
     with contextlib.ExitStack() as stack:
+        # It does the imports of the nodes, while this process does its own.
+        launcher = stack.enter_context(contextlib.closing(start_launcher()))
+        import_for_good("drlctl.operate.local_site")
+        from drlctl.agents.learned.bundle import load_bundle
+        from drlctl.operate.local_site import launch_site
+        from drlctl.operate.restarts import keep_running
+        from drlctl.operate.status import wait_for_verdicts
+        from drlctl.operate.stopping import mark_running
+        from drlctl.policy.model_policy import ModelPolicy
+        from drlctl.runtime.host.logs import configure
+        from drlctl.runtime.storage.files import get_log_dir
+        from drlctl.site.folder import find_site_dir
+        from drlctl.workflows.jobs.beside_requests import attend_job
+        from drlctl.workflows.modelling.building import resolve_models
+        from drlctl.workflows.modelling.question import ask_preprocessing
+        from drlctl.workflows.playground import Playground
+        from drlctl.workflows.serving import (
+            choose_http_address,
+            choose_scenario,
+            occupy_temporary_site,
+        )
+
+        configure()
+        trained = load_bundle(bundle) if bundle is not None else None
+        goals = list_goal_settings(slo, on_time, traffic, energy, degrade=degrade)
+        given = split_targets(targets)
+        models = resolve_models(given.models, samples, preprocess, ask_preprocessing)
+        chosen = choose_scenario(given.scenario, [*(settings or ()), *goals], models, trained)
+        policies = [] if trained is None else [ModelPolicy(trained)]
+        tau = None
+        if trained is not None:
+            from drlctl.workflows.comparison.policies import make_learned_rule
+
+            if policy and not chosen.other_models:
+                raise typer.BadParameter(
+                    f"the bundle decides for {chosen.model}; give only one of the two",
+                    param_hint="--policy",
+                )
+            tau = make_learned_rule(trained, chosen)
+        logs = (logs or get_log_dir()).absolute()
+
         folder = stack.enter_context(occupy_temporary_site())
         stack.enter_context(mark_running(folder.parent))
         http = choose_http_address(http)
@@ -144,6 +153,7 @@ def command(
                 controls=controls,
                 folder=folder,
                 logs=logs,
+                launcher=launcher,
             )
         )
         note(*chosen.topology.describe_emulation())

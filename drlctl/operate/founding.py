@@ -29,7 +29,7 @@ from drlctl.operate.init_record import (
     read_init_record,
     save_init_record,
 )
-from drlctl.operate.joined_node import make_node_config
+from drlctl.operate.member_config import make_node_config
 from drlctl.operate.publishing import change_site_config, publish, serves_network
 from drlctl.policy.model_policy import ModelPolicy
 from drlctl.runtime.artifacts.manifest import load_manifest

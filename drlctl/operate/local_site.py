@@ -2,7 +2,7 @@
 
 Its controller and its nodes are the processes of any site: `drlctl serve`, and one `drlctl join`
 for each machine of a scenario. They have keys, follow releases, and talk over the loopback
-interface.
+interface. One launcher forks them, so that their modules are imported only once.
 """
 
 from __future__ import annotations
@@ -13,6 +13,7 @@ import shutil
 import socket
 import time
 from collections.abc import Sequence
+from functools import partial
 from pathlib import Path
 
 from msgspec.structs import replace
@@ -26,10 +27,12 @@ from drlctl.envs.scenario import Scenario
 from drlctl.operate.founding import prepare_node, prepare_site
 from drlctl.operate.publishing import publish
 from drlctl.operate.services import make_controller_unit, make_node_unit, start_unit
+from drlctl.operate.site_launcher import start_launcher
 from drlctl.policy.model_policy import ModelPolicy
 from drlctl.policy.named_policies import allow_policy
 from drlctl.runtime.config.factories import identify_code
 from drlctl.runtime.config.parsing import list_named_files
+from drlctl.runtime.host.launcher import Launcher
 from drlctl.runtime.messages import TIERS
 from drlctl.runtime.node.config import NodeConfig, make_node_configs
 from drlctl.runtime.node.launch import RunningNodes, check_fits_host
@@ -75,6 +78,7 @@ def launch_site(
     folder: Path | None = None,
     logs: Path | None = None,
     profile: Profile | None = None,
+    launcher: Launcher | None = None,
 ) -> RunningNodes:
     """Start a new site whose configuration is the scenario.
 
@@ -91,12 +95,14 @@ def launch_site(
         folder: The site's folder; None for a temporary one.
         logs: The folder of the logs; None for the site's folder.
         profile: The stage times that emulated tiers follow; None for those of this host.
+        launcher: One from `start_launcher`, which is closed with the site; None for a new one.
 
     Raises like `publish` and `launch_nodes`.
     """
     check_fits_host(scenario.topology, scenario.num_devices)
     with contextlib.ExitStack() as undo:
         nodes = undo.enter_context(RunningNodes())
+        launcher = nodes.helpers.enter_context(contextlib.closing(launcher or start_launcher()))
         folder = folder or nodes.directory
         nodes.keys = str(folder / "keys")
         prepare_site(folder, f"tcp://127.0.0.1:{find_free_port()}", f"127.0.0.1:{find_free_port()}")
@@ -111,7 +117,8 @@ def launch_site(
             policy_specs=policy_specs,
             tell=note,
         )
-        nodes.processes["controller"] = start_unit(make_controller_unit(folder), logs or folder)
+        start = partial(start_unit, logs=logs or folder, launcher=launcher)
+        nodes.processes["controller"] = start(make_controller_unit(folder))
 
         options = _allow_scenario(scenario, policy_spec)
         first_device = scenario.topology.list_names("device")[0]
@@ -134,7 +141,7 @@ def launch_site(
             prepare_node(folder, planned.name, planned.tier, own, home.name)
             # An encrypted download takes seconds of CPU time.
             shutil.copytree(folder / "files", home / "files")
-            process = start_unit(make_node_unit(home)._replace(name=planned.name), logs or folder)
+            process = start(make_node_unit(home)._replace(name=planned.name))
             nodes.add(planned, process, planned.upstream)
         _wait_for_links(nodes)
         undo.pop_all()

@@ -6,7 +6,6 @@ systemd_units.py runs them as services.
 from __future__ import annotations
 
 import os
-import sys
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import ExitStack
 from pathlib import Path
@@ -17,6 +16,7 @@ from drlctl.console.output import ProgressLine
 from drlctl.operate.restarts import keep_running
 from drlctl.runtime.errors import InvalidConfig
 from drlctl.runtime.host.child import Process
+from drlctl.runtime.host.launcher import PYTHON_MODULE, Launcher
 from drlctl.runtime.keys.keyring import get_keys_dir
 from drlctl.runtime.storage.files import get_machine_dir
 from drlctl.site.folder import NODE_NAME, get_lasting_site_dir
@@ -54,7 +54,7 @@ class Unit(NamedTuple):
     @property
     def command(self) -> list[str]:
         """The program and its arguments."""
-        return [sys.executable, "-P", "-m", "drlctl", *self.arguments]
+        return [*PYTHON_MODULE, "drlctl", *self.arguments]
 
     @property
     def file_name(self) -> str:
@@ -115,7 +115,9 @@ def list_units(folder: Path) -> list[Unit]:
     ]
 
 
-def start_unit(unit: Unit, logs: Path | None = None, *, waits: bool = True) -> Process:
+def start_unit(
+    unit: Unit, logs: Path | None = None, *, waits: bool = True, launcher: Launcher | None = None
+) -> Process:
     """Run a unit as a child process, without systemd.
 
     It logs into the folder `logs`, or else to stderr. Raises SystemFailure.
@@ -123,7 +125,9 @@ def start_unit(unit: Unit, logs: Path | None = None, *, waits: bool = True) -> P
     log = logs / f"{unit.name}.log" if logs else None
     command = [*unit.command, "--exit-with-parent"]
     with _show_start(unit):
-        return Process(command, unit.name, START_S, log, shows_log=not logs, waits=waits)
+        return Process(
+            command, unit.name, START_S, log, shows_log=not logs, waits=waits, launcher=launcher
+        )
 
 
 def _show_start(unit: Unit) -> ProgressLine:

@@ -21,6 +21,7 @@ from pathlib import Path
 from typing import IO
 
 from drlctl.runtime.errors import SystemFailure
+from drlctl.runtime.host.launcher import ForkedProgram, Launcher, make_child_environment
 from drlctl.runtime.host.platforms import require_posix
 
 START_S = 60.0
@@ -32,7 +33,6 @@ than 30 s. A process that ends while it starts is detected at once.
 STOP_S = 5.0
 MAX_LOG_BYTES = 10_000_000
 NO_OUTPUT = "no error output"
-THREAD_VARIABLES = ("OMP_NUM_THREADS", "OPENBLAS_NUM_THREADS", "MKL_NUM_THREADS")
 
 _PIPES: weakref.WeakSet[IO[bytes]] = weakref.WeakSet()
 """The standard inputs of the child processes. A child ends when no process has its pipe open."""
@@ -84,12 +84,14 @@ class Process:
         *,
         shows_log: bool = False,
         waits: bool = True,
+        launcher: Launcher | None = None,
     ) -> None:
         """`log`: file for its standard error output; None: a temporary file.
 
         With `shows_log`, that output goes to this process's.
 
         Unless it `waits`, the caller must call `wait_until_ready`.
+        `launcher`: forks it for its first start, which saves the imports.
         """
         require_posix()
         self.name = name
@@ -97,24 +99,16 @@ class Process:
         self._timeout_s = timeout_s
         self._log = Path(os.devnull) if shows_log else log
         self._shows_log = shows_log
-        self._start(waits=waits)
+        self._start(launcher, waits=waits)
 
-    def _start(self, *, waits: bool = True) -> None:
+    def _start(self, launcher: Launcher | None = None, *, waits: bool = True) -> None:
         # stop() closes it.
         self._errors = _open_log(self._log) if self._log is not None else tempfile.TemporaryFile()  # noqa: SIM115
         self._errors_from = self._errors.seek(0, os.SEEK_END)
-        environment = {**os.environ, **dict.fromkeys(THREAD_VARIABLES, "1")}
         with contextlib.ExitStack() as undo:
             # Or else nobody would stop a child that Ctrl-C meets half-started.
             with _defer_interrupt():
-                self._popen = subprocess.Popen(
-                    self._argv,
-                    stdin=subprocess.PIPE,
-                    stdout=subprocess.PIPE,
-                    stderr=None if self._shows_log else self._errors,
-                    env=environment,
-                    process_group=0,
-                )
+                self._popen = self._spawn(launcher)
                 undo.callback(self.stop)
 
             assert self._popen.stdin is not None
@@ -122,6 +116,21 @@ class Process:
             if waits:
                 self.wait_until_ready()
             undo.pop_all()
+
+    def _spawn(self, launcher: Launcher | None) -> subprocess.Popen[bytes] | ForkedProgram:
+        errors = 2 if self._shows_log else self._errors.fileno()
+        if launcher is not None:
+            # If an import has failed, the program reports that when it is started by itself.
+            with contextlib.suppress(OSError):
+                return launcher.fork(self._argv, self.name, errors)
+        return subprocess.Popen(
+            self._argv,
+            stdin=subprocess.PIPE,
+            stdout=subprocess.PIPE,
+            stderr=None if self._shows_log else errors,
+            env=make_child_environment(),
+            process_group=0,
+        )
 
     def restart(self) -> None:
         """Start the program again. Raises SystemFailure."""
@@ -141,7 +150,7 @@ class Process:
     @property
     def exit_reason(self) -> str:
         """Exit code or signal of the ended process."""
-        return describe_exit(self._popen.returncode)
+        return describe_exit(self._popen.wait())
 
     def check(self) -> None:
         """Raise SystemFailure if the process has ended, with its error output.
@@ -177,7 +186,7 @@ class Process:
         try:
             self._popen.wait(grace_s)
         except subprocess.TimeoutExpired:
-            self._popen.kill()
+            self._popen.send_signal(signal.SIGKILL)
             self._popen.wait()
 
         for stream in (self._popen.stdin, self._popen.stdout):
@@ -185,7 +194,7 @@ class Process:
                 stream.close()
 
         self._errors.close()
-        return self._popen.returncode
+        return self._popen.wait()
 
     def wait_for_output(self, timeout_s: float) -> bool:
         """Wait for the child's first output or its end.

@@ -5,6 +5,7 @@ from __future__ import annotations
 import signal
 import sys
 import tempfile
+from contextlib import ExitStack
 from pathlib import Path
 
 import msgspec
@@ -35,6 +36,8 @@ class RunningNodes:
         self._entry = entry
         self.keys = ""
         """The folder of the keys with which to connect to the nodes of a site; empty for others."""
+        self.helpers = ExitStack()
+        """What must be closed after the nodes have stopped."""
         self._directory = tempfile.TemporaryDirectory(prefix="drlctl-")
 
     @property
@@ -101,6 +104,7 @@ class RunningNodes:
             process.signal(signal.SIGTERM)
         for process in reversed(self.processes.values()):
             process.stop()
+        self.helpers.close()
         self._directory.cleanup()
 
     def __enter__(self) -> RunningNodes:

@@ -8,7 +8,7 @@ import numpy as np
 import pytest
 from msgspec.structs import replace
 
-from drlctl.operate.joined_node import make_node_config
+from drlctl.operate.member_config import make_node_config
 from drlctl.runtime.core.permissions import Permissions
 from drlctl.runtime.errors import InvalidConfig, NotAllowed
 from drlctl.runtime.keys.keyring import Keyring, make_keys

@@ -11,7 +11,8 @@ from unittest.mock import Mock
 import pytest
 
 from drlctl.operate.founding import issue_token
-from drlctl.operate.joined_node import configure_pages, make_node_config
+from drlctl.operate.joined_node import configure_pages
+from drlctl.operate.member_config import make_node_config
 from drlctl.runtime.errors import InvalidRelease
 from drlctl.runtime.keys.identity import OwnKey, generate_seed
 from drlctl.runtime.keys.keyring import Keyring

@@ -63,6 +63,10 @@ def test_each_device_gets_the_bundle_and_its_edge_and_nothing_stays(
                 running.ready["addresses"][edge]
             ]
 
+        # The launcher has imported all of SITE_MODULES, or else `up` would start them one by one.
+        (launcher,) = psutil.Process(running.process.pid).children()
+        assert {child.pid for child in launcher.children()} == {*running.ready["pids"].values()}
+
         again = run_here("up", cwd=tmp_path)
         assert (again.returncode, "runs already" in again.stderr) == (78, True)
         running.process.send_signal(signal.SIGINT)

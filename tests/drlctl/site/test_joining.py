@@ -11,7 +11,8 @@ from msgspec.structs import replace
 
 from drlctl.commands.join import _enrol
 from drlctl.operate.founding import find_edge_address, prepare_node, prepare_site
-from drlctl.operate.joined_node import configure_pages, make_node_config
+from drlctl.operate.joined_node import configure_pages
+from drlctl.operate.member_config import make_node_config
 from drlctl.runtime.errors import InvalidConfig, InvalidInput
 from drlctl.runtime.keys.identity import OwnKey, generate_seed
 from drlctl.runtime.keys.keyring import Holder, Keyring, read_allowed

@@ -33,7 +33,8 @@ from drlctl.envs.make import resolve
 from drlctl.envs.scenario import SCENARIO_DIR, Scenario, list_shipped_scenarios, load_scenario
 from drlctl.experiments.studies.fit.run import TrainedVersion
 from drlctl.operate.founding import plan_release, prepare_site, read_change
-from drlctl.operate.joined_node import SiteConfigurator, make_node_config
+from drlctl.operate.joined_node import SiteConfigurator
+from drlctl.operate.member_config import make_node_config
 from drlctl.operate.publishing import change_site_config, publish
 from drlctl.operate.releasing import release_trained
 from drlctl.policy.model_policy import ModelPolicy

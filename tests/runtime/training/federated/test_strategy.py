@@ -10,7 +10,7 @@ from msgspec.structs import replace
 from typer.testing import CliRunner
 
 from drlctl.cli import app
-from drlctl.operate.joined_node import make_node_config
+from drlctl.operate.member_config import make_node_config
 from drlctl.runtime.config.factories import identify_code
 from drlctl.runtime.core.events import TrainingResult, TrainingTask
 from drlctl.runtime.errors import NotAllowed
