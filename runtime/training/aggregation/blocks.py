@@ -17,6 +17,11 @@ BLOCK_VALUES = 1 << 16
 """Values in a block. As float64, they fill half of a usual second-level cache."""
 MIN_COLUMNS = 4096
 """With many clients, narrower blocks would spend their time in Python."""
+MIN_APART = 1e-4
+"""The least squared distance, as a share of the two squared norms, to take from a Gram matrix.
+
+It then keeps about 11 of the 16 digits of a float64.
+"""
 
 
 def split_columns(num_columns: int, num_rows: int = 1) -> Iterator[slice]:
@@ -79,16 +84,28 @@ def measure_norms(updates: Sequence[Update]) -> np.ndarray:
 def measure_squared_distances(updates: Sequence[Update]) -> np.ndarray:
     """The squared L2 distance of each pair of deltas, float64 [K, K].
 
-    It subtracts before it squares. A Gram matrix would be faster, but cancels the digits in which
-    nearly equal updates differ.
+    A Gram matrix is fast, but cancels the digits in which nearly equal updates differ. So a block
+    with such a pair is subtracted before it is squared.
     """
     squared = np.zeros((len(updates), len(updates)))
+    pairs = later, earlier = np.tril_indices(len(updates), -1)
     for _, block in iterate_blocks(updates):
-        differences = np.empty_like(block)
-        for row in range(1, len(block)):
-            apart = np.subtract(block[:row], block[row], out=differences[:row])
-            squared[row, :row] += np.vecdot(apart, apart)
+        gram = block @ block.T
+        both_squares = gram[later, later] + gram[earlier, earlier]
+        distances = both_squares - 2 * gram[pairs]
+        if (distances >= MIN_APART * both_squares).all():
+            squared[pairs] += distances
+        else:
+            _add_squared_differences(squared, block)
     return squared + squared.T
+
+
+def _add_squared_differences(squared: np.ndarray, block: np.ndarray) -> None:
+    """Add the squared distance of each pair of rows below the diagonal."""
+    differences = np.empty_like(block)
+    for row in range(1, len(block)):
+        apart = np.subtract(block[:row], block[row], out=differences[:row])
+        squared[row, :row] += np.vecdot(apart, apart)
 
 
 def _refuse_defects(updates: Sequence[Update]) -> None:

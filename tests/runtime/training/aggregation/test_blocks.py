@@ -66,6 +66,16 @@ def test_drift_and_the_private_mean_span_blocks() -> None:
     np.testing.assert_allclose(found, noisy / 4, rtol=1e-6, atol=1e-12)
 
 
+@pytest.mark.parametrize("spread", [1.0, 0.1, 0.011, 0.009, 1e-4, 0.0])
+def test_distances_are_precise_however_close_the_updates_are(spread: float) -> None:
+    rng = np.random.default_rng(0)
+    rows = (rng.normal(size=SIZE) + spread * rng.normal(size=(5, SIZE))).astype(np.float32)
+    rows[0] *= 1e20  # an attacker's norm takes no digits from the other pairs
+    wide = rows.astype(np.float64)
+    expected = np.square(wide[:, None] - wide).sum(axis=2)
+    np.testing.assert_allclose(measure_squared_distances(updates_of(rows)), expected, rtol=1e-9)
+
+
 def test_distances_of_nearly_equal_updates_keep_their_digits() -> None:
     rows = np.full((3, SIZE), 1e6, np.float32)
     rows[:, -1] = [0, 2**-20, 3 * 2**-20]
