@@ -226,6 +226,11 @@ def run() -> None:
 
     No command is silent for long: a wait that has no name of its own shows as "working".
     """
+    if sys.argv[1:3] == ["models", "add"]:
+        from drlctl.runtime.host.limits import keep_free_memory
+
+        keep_free_memory()  # ONNX Runtime copies the weights into each of many sessions
+
     is_server = any(word in SERVERS for word in sys.argv[1:2])
     with contextlib.nullcontext() if is_server else ProgressLine("working"):
         _run_command()

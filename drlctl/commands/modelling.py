@@ -244,7 +244,6 @@ def add_command(
     A model remembers its options, so adding it again changes only those that you give.
     """
     from drlctl.commands import model_text
-    from drlctl.runtime.host.limits import keep_free_memory
     from drlctl.runtime.models.spec.options import ModelOptions, parse_inputs
     from drlctl.runtime.models.spec.settings import Settings
     from drlctl.workflows.modelling.building import add_model
@@ -289,7 +288,6 @@ def add_command(
     )
     fields = {"exits": "has_exits", "variant": "other_models"}
     given = [fields.get(each, each) for each in find_given_options(context)]
-    keep_free_memory()  # ONNX Runtime copies the weights into each of many sessions
     with ProgressLine() as progress:
         built = add_model(target, options, progress, reset=given, ask=ask_preprocessing)
     if as_json:

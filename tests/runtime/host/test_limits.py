@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import math
 import os
+import platform
 import subprocess
 import sys
 from pathlib import Path
@@ -142,3 +143,20 @@ def test_a_real_quota_is_found() -> None:
         )
     finally:
         group.rmdir()
+
+
+@pytest.mark.slow
+@pytest.mark.skipif(platform.libc_ver()[0] != "glibc", reason="only glibc has these settings")
+def test_kept_memory_stays_in_the_process_after_it_is_freed() -> None:
+    program = """
+import psutil
+from drlctl.runtime.host.limits import keep_free_memory
+
+def stays():
+    before = psutil.Process().memory_info().rss
+    len(b"x" * (64 << 20))
+    return psutil.Process().memory_info().rss - before > 32 << 20
+
+print(stays(), keep_free_memory() or stays())
+"""
+    assert subprocess.check_output([sys.executable, "-c", program]).split() == [b"False", b"True"]
