@@ -139,6 +139,9 @@ class Command(TyperCommand):
 
 
 def _call(command: Callable[[], object]) -> object:
+    from drlctl.runtime.host.logs import guard_plain_warnings
+
+    guard_plain_warnings()
     try:
         with raise_on_signal():
             return command()
@@ -212,9 +215,6 @@ def options(
     ] = None,
 ) -> None:
     """Options of drlctl itself."""
-    from drlctl.runtime.host.logs import guard_plain_warnings
-
-    guard_plain_warnings()
     if allow:
         from drlctl.runtime.training.access import ALLOW_VARIABLE, list_allowed_names
 
@@ -226,17 +226,29 @@ def run() -> None:
 
     No command is silent for long: a wait that has no name of its own shows as "working".
     """
+    if sys.argv[1:3] == ["models", "add"]:
+        from drlctl.runtime.host.limits import keep_free_memory
+
+        keep_free_memory()  # ONNX Runtime copies the weights into each of many sessions
+
     is_server = any(word in SERVERS for word in sys.argv[1:2])
     with contextlib.nullcontext() if is_server else ProgressLine("working"):
         _run_command()
 
 
 def _run_command() -> None:
-    """The commands that restart a machine skip the parser, whose imports take a quarter longer."""
+    """Plain `status` and the commands that restart a machine skip the parser.
+
+    With its imports, they would take a quarter longer.
+    """
     try:
         match sys.argv[1:]:
             case ["init"]:
                 _call(init.command)
+            case ["status"]:
+                _call(status.command)
+            case ["serve", "--site", folder, *rest] if rest in ([], ["--exit-with-parent"]):
+                _call(partial(serve.command, site=Path(folder), exit_with_parent=bool(rest)))
             case ["join", "--folder", folder, *rest] if (
                 rest in ([], ["--exit-with-parent"]) and "DRLCTL_TOKEN" not in os.environ
             ):
