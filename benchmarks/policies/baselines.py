@@ -2,10 +2,11 @@
 
     python -m benchmarks.policies.baselines [SCENARIO...]
 
-For each scenario it trains as `drlctl train SCENARIO --seeds 5` does, into OUT/SCENARIO. Trainings
-that are there already are continued. Then all policies run the same episodes, with images of the
-test split. Constants are tuned and networks are chosen on other episodes. The bandits learn from
-outcomes, so they and the tuned queue price are a second comparison, in the event-driven simulator.
+For each scenario it trains as `drlctl train SCENARIO --seeds 5` does, but with the scenario's own
+kind of SLO, into OUT/SCENARIO. Trainings that are there already are continued. Then all policies
+run the same episodes, with images of the test split. Constants are tuned and networks are chosen on
+other episodes. The bandits learn from outcomes, so they and the tuned queue price are a second
+comparison, in the event-driven simulator.
 It prints tables, and writes a run folder with CSV and LaTeX for each comparison into OUT/rule,
 OUT/regret and OUT/bandits.
 """

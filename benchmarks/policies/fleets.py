@@ -189,7 +189,7 @@ def main() -> None:
         "--episodes", type=int, help="by default 200 over the root of the number of devices"
     )
     parser.add_argument(
-        "--trainings", type=int, default=0, help="train so many policies, as `drlctl train` does"
+        "--trainings", type=int, default=0, help="train so many policies with the defaults"
     )
     parser.add_argument(
         "--fine-tune", action="store_true", help="start these trainings from the pretrained policy"

@@ -14,7 +14,7 @@ Also with real training in place of the convergence model:
 Also the episode of this seed on live nodes:
     python -m benchmarks.policies.tau --live 1001
 
-The agent is trained as by `drlctl train`. The tuned queue price decides the requests in all rows
+The agent has the default settings. The tuned queue price decides the requests in all rows
 but one, so that the rows differ only in tau. The cost of an episode is that of its requests, plus
 `objective.loss_drop` times the job's last loss. docs/evaluate/results.md has the results.
 

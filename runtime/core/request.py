@@ -165,6 +165,8 @@ class Attempt(msgspec.Struct, eq=False):
     """
     batch: int = 0
     """Size of the batch that it was computed in here; 0 if nothing was computed."""
+    wasted_s: float = 0.0
+    """Its share of the workers' time in jobs that were preempted or have failed, and ran again."""
     num_preempted: int = 0
     """How often urgent requests have preempted it."""
     is_suspect: bool = False

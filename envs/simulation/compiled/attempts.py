@@ -46,7 +46,7 @@ def allocate(
     attempt.state = NEW
     attempt.sibling = attempt.upstream = attempt.end = attempt.chain = NONE
     attempt.has_started = attempt.has_reply = False
-    attempt.busy_s = 0.0
+    attempt.busy_s = attempt.wasted_s = 0.0
     attempt.acknowledged_at_s = math.inf
     if attempt.tier == DEVICE:
         if request.oldest_attempt == NONE:

@@ -355,7 +355,7 @@ def end(sim: SimState, request: SimulatedRequest) -> None:
         place = attempt.sibling
         if pipeline.is_running(attempt):
             pipeline.cancel(sim, attempt)
-        request.joules += constants.computing_watts * attempt.busy_s
+        request.joules += constants.computing_watts * (attempt.busy_s + attempt.wasted_s)
         if attempt.has_reply and attempt.end == RESULT:
             request.joules += (
                 constants.radio.receive_slope_watts_per_byte_per_s * constants.result_bytes

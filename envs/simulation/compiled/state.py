@@ -275,6 +275,8 @@ class SimulatedAttempt:
     """The next attempt whose job waits as late work on its node."""
     busy_s: float
     """Time that a worker has spent on it."""
+    wasted_s: float
+    """The same for its earlier jobs, which were preempted."""
     acknowledged_at_s: float
     """When an immediate acknowledgement of its Work would have arrived.
 

@@ -380,6 +380,7 @@ def finish_job(sim: SimState, node: int) -> int:
         sim.attempts[attempt].busy_s = job.done_at_s - job.started_at_s
     elif job.attempt != NONE:  # it was preempted, and goes before the other late work
         attempts.make_late(sim, sim.attempts[job.attempt])
+        sim.attempts[job.attempt].wasted_s += job.done_at_s - job.started_at_s
         sim.attempts[job.attempt].next_late = workers.first_late
         workers.first_late = job.attempt
     elif not job.is_stopping:

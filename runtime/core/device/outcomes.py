@@ -193,6 +193,7 @@ class Outcomes:
             # The requests of a batch share its energy.
             batch_joules = self._computing_watts * (attempt.computed_at_s - attempt.started_at_s)
             joules += attempt.sending_joules + batch_joules / max(1, attempt.batch)
+            joules += self._computing_watts * attempt.wasted_s
 
             # For a radio without power states, receiving is free.
             if attempt.returned_bytes and self._radio.power.states:

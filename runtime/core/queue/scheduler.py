@@ -376,6 +376,7 @@ class Scheduler:
     def _retry(self, attempt: Attempt, job: _RunningJob, at_s: float, *, is_batch: bool) -> None:
         """Queue an attempt again, because its job was preempted or its batch has failed."""
         attempt.state = "queued"
+        attempt.wasted_s += (at_s - attempt.started_at_s) / attempt.batch
         attempt.started_at_s = 0.0
         has_failed = not job.is_stopping
         if at_s >= job.stuck_at_s or has_failed:

@@ -32,7 +32,12 @@ from drlctl.runtime.artifacts.manifest import (
 )
 from drlctl.runtime.messages import TensorSpec
 from drlctl.runtime.models.graph.batch_axis import enable_batches
-from drlctl.runtime.models.graph.staged_graph import IR_VERSION, StagedGraph, list_all_segments
+from drlctl.runtime.models.graph.staged_graph import (
+    IR_VERSION,
+    StagedGraph,
+    list_all_segments,
+    strip_metadata,
+)
 from drlctl.runtime.models.graph.weights import detach_weights, list_detached_names
 
 Specs = tuple[TensorSpec, ...]
@@ -130,6 +135,7 @@ def write_whole(
         except Exception as exc:  # noqa: BLE001
             unbatched = f"its graph cannot be checked: {exc}"
 
+    strip_metadata(model.graph)
     whole = _write_graph(model, directory, f"{name}/whole.onnx", any_batch=not unbatched)
     head = _write_graph(_make_passthrough(outputs), directory, f"{name}/head.onnx", any_batch=False)
     info = VariantInfo(

@@ -94,7 +94,7 @@ class StagedGraph:
         """Size of the whole graph with its weights, in the form in which segments are stored."""
         model = replace_weights(self.model, ())
         del model.graph.value_info[:]
-        _strip(model.graph)
+        strip_metadata(model.graph)
 
         # Protobuf serialises a message to tell its size, so it gets one weight at a time.
         weights = self.model.graph.initializer
@@ -176,7 +176,7 @@ class StagedGraph:
             out_values,
             initializer=[weight for name, weight in self._weights.items() if name in weights],
         )
-        _strip(graph)
+        strip_metadata(graph)
         model = helper.make_model(
             graph, opset_imports=list(self.model.opset_import), producer_name="drlctl"
         )
@@ -260,10 +260,10 @@ def _count_field_bytes(message_bytes: int) -> int:
     return 1 + max(1, math.ceil(message_bytes.bit_length() / 7)) + message_bytes
 
 
-def _strip(graph: onnx.GraphProto) -> None:
+def strip_metadata(graph: onnx.GraphProto) -> None:
     """Remove the exporter's metadata, such as stack traces.
 
-    It would make up most of a segment without weights.
+    It has paths of the host, and would make up most of a segment without weights.
     """
     for node in graph.node:
         node.ClearField("metadata_props")

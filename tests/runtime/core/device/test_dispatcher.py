@@ -285,6 +285,15 @@ def test_a_very_urgent_request_preempts_a_patient_one_which_starts_again(place: 
     assert sorted(site.started[place][2:]) == [0, 1]
 
 
+def test_a_preempted_job_costs_the_energy_of_both_its_runs() -> None:
+    site = ExactSite(ON_DEVICE)
+    site.request(10 * JOB_S)
+    site.wait(0.2 * JOB_S)
+    site.request(1.6 * JOB_S)
+    patient, urgent = site.finish()
+    assert patient.energy_joules == pytest.approx(1.2 * urgent.energy_joules, rel=0.01)
+
+
 def test_urgent_requests_do_not_starve_a_patient_one() -> None:
     site = ExactSite(ON_DEVICE)
     site.request(10 * JOB_S)
