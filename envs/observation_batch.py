@@ -15,6 +15,7 @@ from typing import Any
 
 import numpy as np
 import numpy.typing as npt
+from msgspec.structs import astuple
 
 from drlctl.runtime.core.reports.trends import advance_trends
 from drlctl.runtime.errors import InvalidInput
@@ -158,6 +159,12 @@ class RawState:
     uplink_overdue_s = _RawField()
     waited_s = _RawField()
     radio_idle_s = _RawField()
+    grace_s = _RawField()
+    miss_share = _RawField()
+    device_excess = _RawField()
+    device_noise = _RawField()
+    offload_excess_s = _RawField()
+    offload_noise_s = _RawField()
     neighbours_load = _RawField()
     mean_neighbours_load = _RawField()
     mean_edge_backlog_s = _RawField()
@@ -395,6 +402,8 @@ def _list_values(observation: Observation) -> tuple[tuple[float, ...], ...]:
         uplink.overdue_s,
         observation.waited_s,
         observation.radio_idle_s,
+        observation.grace_s,
+        *astuple(observation.outcomes),
         observation.neighbours_load,
         *list_trend_rows(trends),
     )

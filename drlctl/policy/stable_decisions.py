@@ -29,6 +29,7 @@ from drlctl.envs.observation_batch import RawState
 from drlctl.runtime.messages import Decision, LinkView, NodeView, Observation, Trends
 from drlctl.runtime.messages.common import LossLevel
 from drlctl.runtime.messages.offers import CodecOffer
+from drlctl.runtime.messages.telemetry import RecentOutcomes
 
 # The tuning constants are judgements. They set how often decisions are reused, and not which.
 MIN_STREAK = 8
@@ -95,6 +96,13 @@ _OF_TRENDS = {
     "edge_backlog_s": (EDGE, TIME),
     "neighbours_load": (EDGE, SHARE),
 }
+_OF_OUTCOMES = {
+    "miss_share": (DEMAND, Margin(1.25, 0.005)),
+    "device_excess": (DEVICE, SHARE),
+    "device_noise": (DEVICE, SHARE),
+    "offload_excess_s": (UPLINK, Margin(1.25, deadline_share=0.01)),
+    "offload_noise_s": (UPLINK, Margin(1.25, deadline_share=0.01)),
+}
 _OF_REQUEST = {
     "deadline_s": (DEMAND, TIME_LEFT),
     "waited_s": (DEMAND, TIME),
@@ -117,6 +125,7 @@ _NUMBERS = (
     *((group, margin) for group in (DEVICE, EDGE, CLOUD) for margin in _OF_NODE.values()),
     *((group, margin) for group in (UPLINK, CLOUD) for margin in _OF_LINK.values()),
     *_OF_TRENDS.values(),
+    *_OF_OUTCOMES.values(),
     *((group, SHARE) for group in (EDGE, CLOUD, CLOUD)),  # the contention
     *((group, PRICE) for group in (DEMAND, UPLINK, DEVICE)),  # of a miss, a byte and a joule
 )
@@ -124,7 +133,7 @@ _NUMBERS = (
 _IS_WORST = np.array(list(itertools.product((False, True), repeat=DEMAND + 1)))
 """[corners, groups]"""
 
-_PARTS = ("nodes", "links", "trends", "contention", "prices", "offers")
+_PARTS = ("nodes", "links", "trends", "outcomes", "contention", "prices", "offers")
 _UNSEEN = ("request_id", "at_s", "routes")
 """The fields that no network sees."""
 
@@ -136,12 +145,13 @@ def _make_rest_reader(struct: Any, *read: str) -> attrgetter[Any]:
 
 _read_request, _read_node = attrgetter(*_OF_REQUEST), attrgetter(*_OF_NODE)
 _read_link, _read_trends = attrgetter(*_OF_LINK), attrgetter(*_OF_TRENDS)
-_read_offer = attrgetter(*_OF_OFFER)
+_read_outcomes, _read_offer = attrgetter(*_OF_OUTCOMES), attrgetter(*_OF_OFFER)
 _read_request_rest = _make_rest_reader(Observation, *_OF_REQUEST, *_PARTS, *_UNSEEN)
 _read_node_rest = _make_rest_reader(NodeView, *_OF_NODE)
 _read_offer_rest = _make_rest_reader(CodecOffer, *_OF_OFFER)
 assert set(LinkView.__struct_fields__) == set(_OF_LINK)
 assert set(Trends.__struct_fields__) == set(_OF_TRENDS)
+assert set(RecentOutcomes.__struct_fields__) == set(_OF_OUTCOMES)
 
 Numbers = Sequence[float]
 
@@ -168,6 +178,7 @@ def _list_numbers(observation: Observation) -> Numbers:
         *_read_link(uplink),
         *_read_link(wan),
         *_read_trends(observation.trends),
+        *_read_outcomes(observation.outcomes),
         *observation.contention,
         *observation.prices,
         *itertools.chain(*map(_read_offer, observation.offers)),
@@ -186,6 +197,7 @@ def _replace_numbers(observation: Observation, numbers: Numbers) -> Observation:
         nodes=tuple(fill(node, _OF_NODE) for node in observation.nodes),
         links=tuple(fill(link, _OF_LINK) for link in observation.links),
         trends=fill(observation.trends, _OF_TRENDS),
+        outcomes=fill(observation.outcomes, _OF_OUTCOMES),
         contention=tuple(itertools.islice(values, len(observation.contention))),
         prices=tuple(itertools.islice(values, len(observation.prices))),
         offers=tuple(fill(offer, _OF_OFFER) for offer in observation.offers),

@@ -72,5 +72,25 @@ def estimate_miss(
     # So that wait counts a little more.
     late_s = latency_s + (1 / USABLE_SLACK - 1) * device_wait_s + outage_s - deadline_s
 
-    # The logistic function of lateness over scale, written with tanh.
-    return 0.5 + 0.5 * np.tanh(0.5 * late_s / scale_s)
+    return _compute_logistic(late_s / scale_s)
+
+
+def estimate_miss_by_record(
+    state: Inputs, *, sends: FloatArray, latency_s: FloatArray, on_device_s: FloatArray
+) -> FloatArray:
+    """Estimate the probability of a miss from the errors that the device has lately seen, [D, N].
+
+    Args:
+        state: The N states.
+        sends: 1 for the decisions that use the uplink, and 0 for the others, [D, 1].
+        latency_s: The predicted latency, [D, N].
+        on_device_s: The part of it that is spent in the device's queue and workers.
+    """
+    excess_s = state["device_excess"] * on_device_s + sends * state["offload_excess_s"]
+    noise_s = state["device_noise"] * on_device_s + sends * state["offload_noise_s"]
+    scale_s = OF_LATENCY * latency_s + noise_s + TINY_S
+    return _compute_logistic((latency_s + excess_s - state.deadline_s) / scale_s)
+
+
+def _compute_logistic(values: FloatArray) -> FloatArray:
+    return 0.5 + 0.5 * np.tanh(0.5 * values)

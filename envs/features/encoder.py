@@ -7,9 +7,9 @@ present prices, so no feature depends on the unit of cost.
 
 The candidates' features are predictions (envs/cost/predictor.py). The predicted cost is that of the
 request alone. The other features tell how much of each machine and link a candidate takes from
-other requests. What that is worth is left to the policy.
+other requests. `queue_regret` has the heuristic's price for that, which a policy may overrule.
 
-A network scores each candidate alone. So the last fields of the state summarise the alternatives,
+A network scores each candidate alone. So some fields of the state summarise the alternatives,
 which later requests have too. Their unit "log" is asinh(20 x) / 2 of a candidate's feature x, which
 is 5 if there is no such candidate.
 
@@ -30,9 +30,10 @@ from drlctl.envs.cost.fleet_price import (
     compute_margin,
     estimate_crowd,
 )
-from drlctl.envs.cost.latency import INPUT, INPUTS, MAX_COUNT
+from drlctl.envs.cost.latency import INPUT, INPUTS, MAX_COUNT, MAX_SECONDS
 from drlctl.envs.cost.model import CostModel, remove_tuning
 from drlctl.envs.cost.predictor import ROWS, BoolArray, Predictor, Timeline
+from drlctl.envs.cost.risk import estimate_miss_by_record
 from drlctl.envs.features.field import BOUND, Field
 from drlctl.envs.features.job import JOB_FIELDS, TAU_FIELDS, JobEncoder
 from drlctl.envs.features.names import FeatureNames
@@ -173,6 +174,13 @@ STATE_FIELDS = (
         BOUND,
     ),
     Field("degraded_error", "largest `error` of all candidates", "log", 0, BOUND),
+    Field("recent_misses", "share of the last 32 or so requests that have missed", "log", 0, BOUND),
+    Field("device_excess", "their compute time on the device / the usual one - 1", "log", 0, BOUND),
+    Field("device_noise", "its standard deviation", "log", 0, BOUND),
+    Field("offload_excess", "how much later than estimated their offloads ended / T", "log", 0, BOUND),
+    Field("offload_noise", "its standard deviation", "log", 0, BOUND),
+    Field("reserve", "time that the device keeps for a backup / T; 0 if uninsured", "log", 0, BOUND),
+    Field("log_grace", "ln(1 + time from deadline to timeout / T); 0 if it is hard", "2", 0, BOUND),
 )
 CANDIDATE_FIELDS = (
     Field(
@@ -236,6 +244,14 @@ CANDIDATE_FIELDS = (
         0,
         BOUND,
     ),
+    Field("miss_by_record", "probability of a miss, by the recent excess and noise", "1", 0, 1),
+    Field(
+        "queue_regret",
+        "sqrt(untuned queue price above the least unmasked one / the unit); 5 where masked",
+        "2 (that least price + M/100)",
+        0,
+        BOUND,
+    ),
 )
 STATE = {field.name: index for index, field in enumerate(STATE_FIELDS)}
 CANDIDATE = {field.name: index for index, field in enumerate(CANDIDATE_FIELDS)}
@@ -291,6 +307,8 @@ _PRICES = slice(STATE["latency_price"], STATE["joule_price"] + 1)
 _OTHERS_JOBS = slice(STATE["others_on_edge"], STATE["others_in_cloud"] + 1)
 _MINIMA = slice(STATE["least_miss"], STATE["offloaded_load"] + 1)
 _SUMMARY = slice(STATE["least_miss"], STATE["degraded_error"] + 1)
+_RECORD = slice(STATE["recent_misses"], STATE["reserve"] + 1)
+_RECORD_TIMES = slice(STATE["offload_excess"], STATE["log_grace"] + 1)
 _SUMMARISED = np.array(
     [
         CANDIDATE["miss"],  # least_miss
@@ -324,6 +342,11 @@ _MASKED_COST = np.float32(1e20)
 
 It is so large that both cost features become BOUND.
 """
+
+
+def _compress(values: Float32Array) -> Float32Array:
+    """Convert values to the unit "log"."""
+    return np.arcsinh(_SUMMARY_ZOOM * values) / 2
 
 
 def _build_state_matrix(cost_model: CostModel) -> Float32Array:
@@ -365,6 +388,12 @@ def _build_state_matrix(cost_model: CostModel) -> Float32Array:
         "neighbours_load": row["neighbours_load"],
         "mean_neighbours_load": row["mean_neighbours_load"],
         "radio_idle": row["radio_idle_s"] * per_tail,
+        "recent_misses": row["miss_share"],
+        "device_excess": row["device_excess"],
+        "device_noise": row["device_noise"],
+        "offload_excess": row["offload_excess_s"],
+        "offload_noise": row["offload_noise_s"],
+        "log_grace": row["grace_s"],
     }
     zeros = np.zeros(len(INPUTS))
     return np.array([formulas.get(field.name, zeros) for field in STATE_FIELDS], np.float32)
@@ -384,15 +413,16 @@ class Encoder:
         >>> _ = env.reset(seed=1)
         >>> features = drlctl.Encoder(env.cost_model).encode_one(env.observed)
         >>> features.state.shape, features.candidates.shape, features.mask.shape
-        ((1, 48), (1, 8, 19), (1, 8))
+        ((1, 55), (1, 8, 21), (1, 8))
         >>> env.close()
     """
 
     def __init__(self, cost_model: CostModel) -> None:
         self.cost_model = cost_model
-        self._predictor = Predictor(cost_model, np.float32)
+        untuned = remove_tuning(cost_model)
+        self._predictor = Predictor(untuned, np.float32)
         self._action_mask = ActionMask(self._predictor)
-        self._fleet = FleetPrice(remove_tuning(cost_model), np.float32)
+        self._fleet = FleetPrice(untuned, np.float32)
         self._block = max(1, _BLOCK // cost_model.num_decisions)
         """The number of observations that are encoded at once."""
         self._job: JobEncoder | None = None
@@ -410,6 +440,7 @@ class Encoder:
         self._load_factors = np.array(load_factors, np.float32)[:, None, None]
         """[_LOADING, 1, 1]: a machine with more cores is occupied for less of a request's time."""
         self._errors = cost_model.mean("expected_error")[:, None]
+        self._sends = (cost_model.mean("uplink_bytes")[:, None] > 0).astype(np.float32)
 
         # For the state.
         self._state_matrix = _build_state_matrix(cost_model)
@@ -419,7 +450,7 @@ class Encoder:
         self._mean_joules = cost_model.compute_power.compute_above_idle_joules(mean_device_s)
 
         # For the state's summary of the candidates.
-        is_local = cost_model.mean("uplink_bytes")[:, None] == 0
+        is_local = self._sends == 0
         every = np.ones_like(is_local)
         groups = np.stack([every, every, every, is_local, is_local, ~is_local, ~is_local])
         self._outside_group = np.where(groups, 0, BOUND).astype(np.float32)
@@ -512,6 +543,9 @@ class Encoder:
         candidate_fields = self._encode_candidates(raw, timeline, deadline_s)
         candidate_fields[CANDIDATE["extra_cost"]] = (cost - least) / cost_unit
         candidate_fields[CANDIDATE["cost"]] = cost * (COST_ZOOM / miss_cost)
+        candidate_fields[CANDIDATE["queue_regret"]] = self._compute_regret(
+            timeline, unmasked, miss_cost
+        )
         np.minimum(candidate_fields, BOUND, out=candidate_fields)
         candidates[...] = candidate_fields.T
 
@@ -519,6 +553,15 @@ class Encoder:
         state_fields[STATE["log_stakes"]] = np.log(miss_cost / cost_unit) / 2
         self._summarise(candidate_fields, allowed, self._predictor.find_offered(raw), state_fields)
         np.minimum(np.maximum(state_fields, -BOUND), BOUND, out=state.T)
+
+    def _compute_regret(
+        self, timeline: Timeline, unmasked: BoolArray, miss_cost: FloatArray
+    ) -> FloatArray:
+        """Compute the feature `queue_regret`, [K, N], not yet limited to BOUND."""
+        price = np.where(unmasked, self._predictor.compute_queue_cost(timeline), _MASKED_COST)
+        least = np.minimum.reduce(price)
+        regret: FloatArray = np.sqrt((price - least) * (USUAL_COST / (least + LEAST_RISK * miss_cost)))
+        return regret
 
     def _summarise(
         self, candidates: Float32Array, allowed: BoolArray, offered: BoolArray, state: Float32Array
@@ -543,7 +586,7 @@ class Encoder:
 
         np.maximum(values, self._outside_group, out=values)
         np.minimum.reduce(values, axis=1, where=allowed, initial=BOUND, out=state[_MINIMA])
-        state[_SUMMARY] = np.arcsinh(_SUMMARY_ZOOM * state[_SUMMARY]) / 2
+        state[_SUMMARY] = _compress(state[_SUMMARY])
 
     def _encode_state(
         self, raw: RawState, timeline: Timeline, deadline_s: FloatArray, miss_cost: FloatArray
@@ -553,6 +596,12 @@ class Encoder:
         fields[_STATE_TIMES] /= deadline_s
         fields[STATE["arrivals"]] *= deadline_s
         fields[STATE["log_gap"]] -= np.log(deadline_s) / 2
+
+        if raw.reserve is not None:
+            fields[STATE["reserve"]] = np.minimum(raw.reserve[0], MAX_SECONDS)
+        fields[_RECORD_TIMES] /= deadline_s
+        fields[_RECORD] = _compress(fields[_RECORD])
+        fields[STATE["log_grace"]] = np.log1p(fields[STATE["log_grace"]]) / 2
 
         objective = self.cost_model.objective
         goal_per_byte = timeline.goal_prices[1]
@@ -581,6 +630,12 @@ class Encoder:
         fields[_PREDICTED] = timeline.rows[_PREDICTED_ROWS]
         fields[_COMPUTING] = self._computing_s * timeline.inputs.rows[_TIME_FACTORS]
         fields[_LOADS] = fields[_LOADING] * (self._load_factors / timeline.inputs.mean_gap_s)
+        fields[CANDIDATE["miss_by_record"]] = estimate_miss_by_record(
+            timeline.inputs,
+            sends=self._sends,
+            latency_s=timeline.latency_s,
+            on_device_s=timeline.late_s[0] + fields[CANDIDATE["device_s"]],
+        )
 
         if raw.contention is not None:
             crowd = estimate_crowd(raw, self.cost_model.deadline_s)

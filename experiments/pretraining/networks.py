@@ -12,18 +12,20 @@ from typing import NamedTuple
 import numpy as np
 from msgspec.structs import replace
 
-from drlctl.envs.cost.action_set import build_action_set
+from drlctl.envs.cost.action_set import build_action_set, list_always_included
 from drlctl.envs.cost.model import build_cost_model, list_allowed_decisions
+from drlctl.envs.inputs import InputsConfig, VideoConfig
 from drlctl.envs.lossy import DEFAULT_CODECS, LossyConfig
 from drlctl.envs.objective import Objective
 from drlctl.envs.scenario import Scenario
 from drlctl.envs.workload import WorkloadConfig
 from drlctl.runtime.artifacts.losses import ALL_TECHNIQUES, CONFIDENT_EXITS, Evidence
 from drlctl.runtime.messages import Decision
-from drlctl.runtime.profiling.profile import Profile, VariantProfile
+from drlctl.runtime.profiling.profile import Profile, VariantProfile, read_bits
+from drlctl.runtime.transport.codecs.video import QUANTISERS
 
 NUM_CANDIDATES = 24
-"""Largest number of actions.
+"""Largest number of actions, unless an action set must have more.
 
 Fewer than usual make training faster, and the scorer works for any number.
 """
@@ -37,6 +39,10 @@ RULES = (
     LossyConfig(always=(ALL_TECHNIQUES, CONFIDENT_EXITS)),
 )
 """The networks take turns with these, so that every few of them have all kinds of action."""
+VIDEO_SHARE = 0.2
+"""The share of the networks without a privacy limit whose requests are a camera's frames."""
+CASCADE_SHARE = 0.03
+"""Few networks have cascades, because they need the slow event-driven simulator."""
 NUM_SAMPLES = 1000
 """The examples on which the agreement of a made-up variant counts as measured."""
 
@@ -47,6 +53,7 @@ class Network(NamedTuple):
     profile: Profile
     lossy: LossyConfig
     max_similarity: float
+    inputs: InputsConfig
     decisions: tuple[Decision, ...]
 
 
@@ -61,7 +68,10 @@ def draw_network(profile: Profile, number: int) -> Network:
     lossy = RULES[number % len(RULES)]
     changed = _vary_stages(profile, rng)
     ladder_share = 0.75 if lossy.under_pressure else 0.4
-    if CONFIDENT_EXITS not in lossy.always and rng.random() < ladder_share:
+    if rng.random() < CASCADE_SHARE:
+        lossy = LossyConfig(agreement=rng.uniform(0.95, 0.995))
+        changed = _add_first_step(changed, rng)
+    elif CONFIDENT_EXITS not in lossy.always and rng.random() < ladder_share:
         changed = _make_ladder(changed, rng)
 
     similarities = changed.variants[changed.full_variant].reconstruction_ssim[1:-1]
@@ -70,11 +80,13 @@ def draw_network(profile: Profile, number: int) -> Network:
         if similarities and rng.random() < 0.3
         else 1.0
     )
+    has_video = max_similarity == 1 and rng.random() < VIDEO_SHARE
+    inputs = _draw_video(rng) if has_video else InputsConfig()
     rules = Scenario(
         name="rules",
         model=profile.model,
         lossy=lossy,
-        workload=WorkloadConfig(max_similarity=max_similarity),
+        workload=WorkloadConfig(max_similarity=max_similarity, inputs=inputs),
         objective=Objective(error=draw_log(rng, 2, 20)),
     )
 
@@ -84,10 +96,43 @@ def draw_network(profile: Profile, number: int) -> Network:
         for each in list_allowed_decisions(changed, rules)
         if each.cuts[1] == changed.end(each) or (has_cloud and each.cuts[0] == each.cuts[1])
     ]
-    action_set = build_action_set(
-        build_cost_model(changed, rules, allowed), NUM_CANDIDATES, samples=720
+    costs = build_cost_model(changed, rules, allowed)
+    limit = max(NUM_CANDIDATES, len(list_always_included(costs)))
+    action_set = build_action_set(costs, limit, samples=720)
+    return Network(changed, lossy, max_similarity, inputs, action_set.decisions)
+
+
+def _draw_video(rng: np.random.Generator) -> InputsConfig:
+    """A camera's stream, whose packets are within a factor of a few of the default ones."""
+    frame_bytes = draw_log(rng, 2500, 12_000)
+    encoded_bytes = frame_bytes * draw_log(rng, 0.15, 0.6)
+    video = VideoConfig(
+        key_every=int(draw_log(rng, 10, 50)),
+        key_bytes=round(frame_bytes * draw_log(rng, 3, 15)),
+        frame_bytes=round(frame_bytes),
+        encoded_key_bytes=round(encoded_bytes * draw_log(rng, 3, 12)),
+        encoded_frame_bytes=round(encoded_bytes),
     )
-    return Network(changed, lossy, max_similarity, action_set.decisions)
+    return InputsConfig(stream="camera", video=video)
+
+
+def _add_first_step(profile: Profile, rng: np.random.Generator) -> Profile:
+    """Keep the full model, and add a fast variant that can begin a cascade.
+
+    Its margins are small where it is wrong, so most of those requests escalate.
+    """
+    full = profile.variants[profile.full_variant]
+    small = full.scale_times(dict.fromkeys(full.stage_s, rng.uniform(0.15, 0.5)))
+    hard_share = rng.uniform(0.1, 0.6)
+
+    def draw_checks(correct: str) -> tuple[tuple[float, ...], ...]:
+        is_hard = ~read_bits(correct) | (rng.random(len(read_bits(correct))) < hard_share)
+        margins = np.where(is_hard, rng.normal(0.3, 1, len(is_hard)), 8.0)
+        return (*[()] * (len(profile.exit_ends) - 1), tuple(margins.tolist()))
+
+    checks = {split: draw_checks(exits[-1]) for split, exits in full.correct.items()}
+    variants = {profile.full_variant: full, "small": replace(small, checks=checks)}
+    return replace(profile, variants=variants)
 
 
 def _vary_stages(profile: Profile, rng: np.random.Generator) -> Profile:
@@ -148,6 +193,8 @@ def _make_ladder(profile: Profile, rng: np.random.Generator) -> Profile:
         for names, share in changed.items()
         for codec, more in of_codecs.items()
     }
+    of_quantisers = np.cumsum([draw_log(rng, 0.01, 0.08) for _ in QUANTISERS])
+    changed |= {(name,): share for name, share in zip(QUANTISERS, of_quantisers, strict=True)}
     evidence = {
         ", ".join(names): Evidence(
             techniques=names,

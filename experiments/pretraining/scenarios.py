@@ -14,6 +14,7 @@ import itertools
 import json
 import math
 from collections.abc import Iterator, Sequence
+from functools import cache
 from pathlib import Path
 from typing import NamedTuple
 
@@ -23,9 +24,9 @@ from scipy.optimize import linprog
 
 from drlctl.envs.cost.model import build_cost_model
 from drlctl.envs.cost.ranges import compute_median_rate
-from drlctl.envs.objective import Objective
+from drlctl.envs.objective import Objective, price_miss
 from drlctl.envs.pairing import pair
-from drlctl.envs.scenario import Scenario
+from drlctl.envs.scenario import Scenario, load_scenario
 from drlctl.envs.simulation.supported import list_event_driven_features
 from drlctl.envs.workload import BackgroundConfig, WorkloadConfig, compute_mean_rate_per_s
 from drlctl.experiments.pretraining.networks import Network, draw_log, draw_network
@@ -48,6 +49,15 @@ SOFT_SLO_SHARE = 0.5
 """Every site has a soft SLO, but requests may have hard deadlines of their own."""
 HOT_DEVICE_SHARE, HOT_EDGE_SHARE, WAKE_UP_SHARE = 0.2, 0.05, 0.15
 """The shares of the scenarios with thermal throttling, and with a radio that delays messages."""
+DEAR_MISS_SHARE, MAX_MISS = 0.4, 300
+"""This share of the objectives has a miss weight up to MAX_MISS, as under an on-time goal."""
+BUDGET_SHARE = 0.12
+"""The share of the objectives with the price of a traffic budget, and with that of an energy one.
+
+A policy sees a goal's price as a further weight, so the weights stand for the goals.
+"""
+EVEN_SHARE = 0.15
+"""The share of the scenarios without a video whose requests are evenly spaced all the same."""
 BATCHING_SHARE = 0.02
 """Few scenarios have batches, because they need the slow event-driven simulator."""
 MAX_STEPS, MAX_STEPS_SLOW = 3200, 160
@@ -111,7 +121,7 @@ def draw_scenario(
     has_soft_slo = rng.random() < SOFT_SLO_SHARE
     max_batch = 8 if rng.random() < BATCHING_SHARE else 1
     is_saturated = rng.random() < SATURATED_SHARE
-    if max_batch > 1:
+    if max_batch > 1 or network.lossy.agreement:
         num_devices = min(num_devices, 4)
 
     while True:
@@ -152,7 +162,8 @@ def _draw_machines(
         deadline_s = device_s * draw_log(rng, 8, 200)
     trip_s = min(deadline_s, 8 * device_s)
 
-    input_bytes = network.profile.input_bytes
+    video = network.inputs.video
+    input_bytes = video.frame_bytes * draw_log(rng, 1, 6) if video else network.profile.input_bytes
     result_bytes = 50_000 if rng.random() < 0.1 else network.profile.result_bytes
     bytes_per_s = input_bytes / (trip_s * draw_log(rng, 0.002, 1.5))
     fast = ConstantRate(bytes_per_s=max(draw_log(rng, 1, 20) * bytes_per_s, 1e6))
@@ -192,8 +203,9 @@ def _draw_machines(
         lossy=network.lossy,
         workload=WorkloadConfig(
             deadline_s=deadline_s,
-            timeout_s=max(30.0, 4 * deadline_s),
+            timeout_s=deadline_s * draw_log(rng, 4, 300),
             max_similarity=network.max_similarity,
+            inputs=network.inputs,
         ),
         background=BackgroundConfig(
             rate_per_s=others_per_s,
@@ -277,6 +289,24 @@ def _draw_uplink(
 def _draw_objective(
     deadline_s: float, device_s: float, input_bytes: float, rng: np.random.Generator
 ) -> Objective:
+    """The owner's weights, plus the prices at which the goals of a device may settle."""
+    weights = _draw_weights(deadline_s, device_s, input_bytes, rng)
+    miss_cost = price_miss(weights, deadline_s)
+    if rng.random() < DEAR_MISS_SHARE:
+        weights = replace(weights, miss=draw_log(rng, 1, MAX_MISS))
+    if rng.random() < BUDGET_SHARE:
+        per_byte = miss_cost * draw_log(rng, 0.01, 0.5) / input_bytes
+        weights = replace(weights, uplink_per_byte=weights.uplink_per_byte + per_byte)
+    if rng.random() < BUDGET_SHARE:
+        device_joules = Topology().compute_power.compute_above_idle_joules(device_s)
+        per_joule = miss_cost * draw_log(rng, 0.01, 0.5) / device_joules
+        weights = replace(weights, energy_per_joule=weights.energy_per_joule + per_joule)
+    return weights
+
+
+def _draw_weights(
+    deadline_s: float, device_s: float, input_bytes: float, rng: np.random.Generator
+) -> Objective:
     """Half of the objectives resemble those of sites and of the shipped scenarios."""
     if rng.random() < 0.5:
         return Objective(
@@ -287,7 +317,7 @@ def _draw_objective(
 
     return Objective(
         latency_per_s=(rng.random() < 0.85) * draw_log(rng, 0.3, 10) / deadline_s,
-        miss=draw_log(rng, 0.3, 3) if rng.random() < 0.6 else draw_log(rng, 3, 300),
+        miss=draw_log(rng, 0.3, 3),
         error=draw_log(rng, 0.7, 30),
         energy_per_joule=_draw_energy_weight(rng) / device_s,
         uplink_per_byte=(rng.random() < 0.3) * draw_log(rng, 0.03, 10) / input_bytes,
@@ -314,7 +344,8 @@ def _draw_load(
     if not capacity_per_s:
         return None
 
-    burst_factor = 1.0 if rng.random() < 0.35 else draw_log(rng, 1, 4)
+    is_even = scenario.workload.inputs.video is not None or rng.random() < EVEN_SHARE
+    burst_factor = 1.0 if is_even or rng.random() < 0.3 else draw_log(rng, 1, 4)
     if is_saturated:
         rate_per_s = capacity_per_s * rng.uniform(0.45, 1.05) / math.sqrt(burst_factor)
     elif rng.random() < 0.6:
@@ -328,6 +359,7 @@ def _draw_load(
         burst_rate_per_s=rate_per_s * burst_factor,
         calm_s=deadline_s * draw_log(rng, 2, 20),
         burst_s=deadline_s * draw_log(rng, 1, 8),
+        arrivals=_find_even_arrivals() if is_even else "",
     )
 
     mean_per_s = compute_mean_rate_per_s(workload)
@@ -340,6 +372,11 @@ def _draw_load(
     if mean_per_s > MAX_LOAD * capacity_per_s or num_requests * num_devices > max_steps:
         return None
     return replace(workload, num_requests=num_requests)
+
+
+@cache
+def _find_even_arrivals() -> str:
+    return load_scenario("camera").workload.arrivals
 
 
 def estimate_capacity_per_s(problem: SampledScenario) -> float:

@@ -346,6 +346,23 @@ class Trends(msgspec.Struct, frozen=True, kw_only=True):
     """Seconds of work per second and core that others offered to the edge."""
 
 
+class RecentOutcomes(msgspec.Struct, frozen=True, array_like=True):
+    """Means over the device's last 32 or so requests that have ended.
+
+    See runtime/core/reports/track_record.py.
+    """
+
+    miss_share: Fraction = 0.0
+    device_excess: NotNegative = 0.0
+    """How much longer the device has computed than at its usual speed, as a share of that time."""
+    device_noise: NotNegative = 0.0
+    """The standard deviation of that excess."""
+    offload_excess_s: NotNegative = 0.0
+    """How much later the servers' responses came than the device had estimated."""
+    offload_noise_s: NotNegative = 0.0
+    """The standard deviation of that excess."""
+
+
 class JobView(msgspec.Struct, frozen=True, kw_only=True):
     """The state of a training job, as seen by a device that is one of its clients."""
 
@@ -499,3 +516,7 @@ class Observation(Tagged, kw_only=True):
     """
     is_late: bool = False
     """Whether the request can no longer meet its SLO. `deadline_s` then lasts until its timeout."""
+    grace_s: NotNegative = 0.0
+    """The time after the deadline in which a response is still delivered; 0 if it is hard."""
+    outcomes: RecentOutcomes = RecentOutcomes()
+    """How the device's recent requests have ended."""

@@ -37,7 +37,7 @@ from drlctl.envs.simulation.compiled import (
 from drlctl.runtime.core import accounts, admission, latency, packet_sizes, reserve, routes
 from drlctl.runtime.core.device import late_throttle
 from drlctl.runtime.core.peers import congestion, contention, heartbeat, link_estimate
-from drlctl.runtime.core.reports import trends
+from drlctl.runtime.core.reports import track_record, trends
 from drlctl.runtime.energy import radio, thermal
 from drlctl.runtime.transport import rate_filter, tcp_model
 
@@ -63,6 +63,7 @@ MODULES = (
         routes,
         tcp_model,
         thermal,
+        track_record,
         trends,
     ),
 )

@@ -32,6 +32,7 @@ from drlctl.envs.simulation.compiled.state import (
     LOCAL,
     NONE,
     RESULT,
+    UPSTREAM,
     DeviceState,
     SimState,
     SimulatedRequest,
@@ -41,6 +42,7 @@ from drlctl.runtime.core.device import late_throttle
 from drlctl.runtime.core.latency import OVERDUE_S
 from drlctl.runtime.core.peers import heartbeat
 from drlctl.runtime.core.peers.connection import PROBE_WIRE_BYTES
+from drlctl.runtime.core.reports import track_record
 from drlctl.runtime.core.reports.trends import ARRIVAL_SMOOTHING_S
 
 _BACKUP = -2
@@ -349,6 +351,8 @@ def end(sim: SimState, request: SimulatedRequest) -> None:
     env = sim.env
     constants = env.constants
     device = sim.devices[request.node]
+    request.duration_s = env.now_s - request.arrival_s
+    _add_to_record(sim, request)
     place = request.oldest_attempt
     while place != NONE:
         attempt = sim.attempts[place]
@@ -366,12 +370,29 @@ def end(sim: SimState, request: SimulatedRequest) -> None:
         safety_net.note_response(sim, sim.attempts[request.last_attempt])
     elif request.is_late:
         request.last_attempt = request.first_attempt
-    request.duration_s = env.now_s - request.arrival_s
     if not request.is_late:  # else its miss was noted when it became late work
         _note_verdict(sim, request)
     device.used_at_s = env.now_s
     remove_open(sim, request)
     add_ended(sim, request)
+
+
+def _add_to_record(sim: SimState, request: SimulatedRequest) -> None:
+    """As `Observer.note_end` does."""
+    record = sim.devices[request.node].record
+    track_record.add_verdict(record, is_miss(sim, request))
+    if request.is_answered:
+        answered = sim.attempts[request.last_attempt]
+        if sim.demands[answered.path].has_stages[DEVICE]:
+            track_record.add_job(record, answered.busy_s, attempts.expect_work_s(sim, answered))
+
+    if request.first_attempt == NONE or request.is_late:
+        return
+    first = sim.attempts[request.first_attempt]
+    has_answered = request.is_answered and request.last_attempt == first.place
+    if first.state == UPSTREAM or (has_answered and first.has_reply):
+        late_s = sim.env.now_s - first.estimate.expected_at_s
+        track_record.add_offload(record, late_s, sim.env.constants.deadline_s)
 
 
 def _note_verdict(sim: SimState, request: SimulatedRequest) -> None:

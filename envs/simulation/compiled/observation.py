@@ -28,6 +28,7 @@ from drlctl.runtime.core import accounts
 from drlctl.runtime.core.peers import link_estimate
 from drlctl.runtime.core.peers.contention import compute_contention
 from drlctl.runtime.core.peers.link_estimate import UNKNOWN_AGE_S
+from drlctl.runtime.core.reports import track_record
 from drlctl.runtime.core.reports.trends import advance_averages
 from drlctl.runtime.energy.radio import LONGEST_IDLE_S
 
@@ -36,7 +37,8 @@ from drlctl.runtime.energy.radio import LONGEST_IDLE_S
     UPLINK_DELAY, WAN_DELAY, CLOUD_BACKLOG, EDGE_BACKLOG, CLOUD_AGE, EDGE_AGE, WAN_BYTES,
     UPLINK_BYTES, UPLINK_RATE, WAN_RATE, EDGE_REACHABLE, CLOUD_REACHABLE, DEADLINE, UPLINK_AGE,
     WAN_AGE, NUM_IN_FLIGHT, DEVICE_OWN, EDGE_OWN, CLOUD_OWN, EDGE_WAITING, CLOUD_WAITING,
-    UPLINK_OVERDUE, WAITED, RADIO_IDLE, NEIGHBOURS_LOAD, MEAN_NEIGHBOURS_LOAD, MEAN_EDGE_BACKLOG,
+    UPLINK_OVERDUE, WAITED, RADIO_IDLE, GRACE, MISS_SHARE, DEVICE_EXCESS, DEVICE_NOISE,
+    OFFLOAD_EXCESS, OFFLOAD_NOISE, NEIGHBOURS_LOAD, MEAN_NEIGHBOURS_LOAD, MEAN_EDGE_BACKLOG,
     UPLINK_SPREAD, MEAN_UPLINK_RATE, MEAN_GAP, RECENT_GAP,
 ) = range(len(RAW_FIELDS))  # fmt: skip
 """Row indices of an observation, in the order of RAW_FIELDS."""
@@ -65,6 +67,9 @@ def observe(sim: SimState, request: SimulatedRequest, raw: MutableSequence[float
     hop = sim.hops[request.hop]
     raw[DEADLINE] = request.due_at_s - env.now_s
     raw[WAITED] = max(0.0, env.constants.deadline_s - raw[DEADLINE])
+    raw[GRACE] = env.constants.grace_s
+    for offset, value in enumerate(track_record.summarise(state.record)):
+        raw[MISS_SHARE + offset] = value
     raw[ARRIVAL_RATE] = state.arrivals_per_s
     raw[DEVICE_BACKLOG] = dispatcher.estimate_device_wait_s(sim, request)
     raw[DEVICE_OWN] = sim.nodes[node].num_wanted

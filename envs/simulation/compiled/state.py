@@ -31,6 +31,7 @@ from drlctl.runtime.core.peers.link_estimate import (
     LinkEstimate,
     Transfer,
 )
+from drlctl.runtime.core.reports.track_record import TrackRecord
 from drlctl.runtime.core.reserve import Claim, NetState, Rung
 from drlctl.runtime.core.routes import Route, Router
 from drlctl.runtime.energy.model import NO_STATES, RadioStates
@@ -623,6 +624,7 @@ class DeviceState:
     heartbeat_joules: float = 0.0
     """Radio energy of heartbeats and probes, which the next admitted request pays for."""
     trends: DeviceTrends = field(default_factory=DeviceTrends)
+    record: TrackRecord = field(default_factory=TrackRecord)
     camera_bytes: float = 0.0
     key_bytes: float = 0.0
     frame_bytes: float = 0.0

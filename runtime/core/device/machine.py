@@ -310,9 +310,11 @@ class DeviceMachine:
         self.net.note_end(request, at_s)
         self._precedents.note_end(request, at_s)
         self._limiter.count(request)
+        is_own_request = not request.sender
+        if end is not None and not is_own_request:
+            self.observer.note_end(request, end, at_s)
         self.node.pipeline.finish(request, request.computed, at_s)
 
-        is_own_request = not request.sender
         if end is None or is_own_request:
             self.slo.count_cancellation(request, at_s)
             accounts.spend(self.ledger.balance.energy, self.outcomes.measure_joules(request))

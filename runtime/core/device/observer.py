@@ -18,13 +18,16 @@ from drlctl.runtime.core.device.routes import Routes
 from drlctl.runtime.core.device.safety_net import SafetyNet
 from drlctl.runtime.core.events import Instruction
 from drlctl.runtime.core.machine import NodeMachine
+from drlctl.runtime.core.node_spec import DEVICE
+from drlctl.runtime.core.reports import track_record
 from drlctl.runtime.core.reports.trends import ARRIVAL_SMOOTHING_S, advance_trends
+from drlctl.runtime.core.request import Failed, Response
 from drlctl.runtime.core.topology import Topology
 from drlctl.runtime.core.video.offers import list_offers
 from drlctl.runtime.energy.radio import Radio
 from drlctl.runtime.messages import JobView, NodeView, Observation, Trends
 from drlctl.runtime.messages.common import LossLevel
-from drlctl.runtime.messages.telemetry import NO_PRICES
+from drlctl.runtime.messages.telemetry import NO_PRICES, RecentOutcomes
 from drlctl.runtime.transport.codecs import PACKED
 
 
@@ -72,6 +75,7 @@ class Observer:
     def reset(self) -> None:
         """Forget all estimates."""
         self.trends = Trends()
+        self._record = track_record.TrackRecord()
         self.routes.reset()
         self._arrivals_per_s = 0.0
         self._arrived_at_s = -math.inf
@@ -86,6 +90,28 @@ class Observer:
         self._arrivals_per_s = self._arrivals_per_s * decay + 1 / ARRIVAL_SMOOTHING_S
         self._arrived_at_s = at_s
         return gap_s
+
+    def note_end(self, request: DeviceRequest, end: Response | Failed, at_s: float) -> None:
+        """Add a client's request to the track record, before its attempts are cancelled."""
+        if isinstance(end, Failed) and end.status == "bad_input":
+            return
+        is_miss = isinstance(end, Failed) or request.measure_age_s(at_s) > request.deadline_s
+        track_record.add_verdict(self._record, is_miss)
+
+        answered = request.computed
+        if answered is not None and answered.batch == 1 and answered.plan.has_stages[DEVICE]:
+            scheduler = self._node.scheduler
+            slowdown = scheduler.capacities.find(request.hosted).slowdown.usual
+            usual_s = slowdown * scheduler.estimate_work_s(request, answered.plan)
+            took_s = answered.computed_at_s - answered.started_at_s
+            track_record.add_job(self._record, took_s, usual_s)
+
+        first = request.first
+        if first is None or request.is_late:
+            return
+        if first.state == "upstream" or (first is answered and first.answered_at_s):
+            late_s = at_s - first.estimate.expected_at_s
+            track_record.add_offload(self._record, late_s, request.deadline_s)
 
     def observe(
         self, request: DeviceRequest, at_s: float, max_loss: LossLevel = LossLevel.DEGRADED
@@ -138,6 +164,8 @@ class Observer:
             reserve_s=0.0 if request.claim is None else request.claim.reserve_s,
             spare_s=0.0 if request.claim is None else self._net.find_spare_s(request, at_s),
             is_late=request.is_late,
+            grace_s=0.0 if request.is_late else request.submit.grace_s,
+            outcomes=RecentOutcomes(*track_record.summarise(self._record)),
         )
 
     def repeat(self, earlier: Observation, request: DeviceRequest, at_s: float) -> Observation:
