@@ -35,15 +35,16 @@ JOB_ROWS = (
     "drift",
     "outstanding_bytes",
     "tau_due",
+    "overhead_steps",
 )
-"""Row order of `RawState.job`, float64 [10, N]: the numbers of JobView."""
+"""Row order of `RawState.job`, float64 [11, N]: the numbers of JobView."""
 
 JOB_ROW = {name: index for index, name in enumerate(JOB_ROWS)}
 """Field name -> row."""
 
 
 def make_job_column(view: JobView) -> npt.NDArray[np.floating[Any]]:
-    """The fields of a JobView as a column [10, 1], in the order of JOB_ROWS."""
+    """The fields of a JobView as a column [11, 1], in the order of JOB_ROWS."""
     return np.array([[float(getattr(view, name))] for name in JOB_ROWS])
 
 
@@ -90,7 +91,7 @@ class RawState:
     clipping. The other attributes are separate float64 arrays, or None.
 
     Attributes:
-        job: [10, N] with the rows JOB_ROWS. None without a training job.
+        job: [11, N] with the rows JOB_ROWS. None without a training job.
         file_bytes: [N] the sizes of image files. None if inputs are tensors.
         max_similarity: [N] the limit `Observation.max_similarity`. None if there is no limit.
         tensor_bytes: [N] the sizes of images that came as tensors and not as files. None if all are

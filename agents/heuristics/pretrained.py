@@ -3,8 +3,8 @@
 It is one network that scores each candidate decision by its features (agents/learned/network.py),
 so it fits any model. This module loads its weights, and pairs them with an action set: the cost
 model of the candidates. The pair is a bundle, like the result of any training.
-`python -m drlctl.experiments.pretraining` has trained the weights by imitation and PPO in many
-random scenarios.
+`python -m drlctl.experiments.pretraining` has trained the weights by PPO in many random
+scenarios. A job's tau is decided by agents/learned/default_tau.py.
 """
 
 from __future__ import annotations
@@ -20,6 +20,7 @@ from safetensors.numpy import load_file, save_file
 from drlctl.agents.learned.bundle import Bundle, BundleManifest, Provenance
 from drlctl.agents.learned.network import Float32, NetworkShape, Weights
 from drlctl.agents.learned.policy import BundlePolicy
+from drlctl.agents.learned.weight_files import read_weights
 from drlctl.envs.cost.action_set import hash_decisions
 from drlctl.envs.cost.model import CostModel
 from drlctl.envs.features.encoder import list_feature_names
@@ -29,7 +30,7 @@ WEIGHTS = Path(__file__).parents[1] / "pretrained.safetensors"
 
 
 def build_pretrained_bundle(action_set: CostModel, provenance: Provenance) -> Bundle:
-    """The pretrained policy as a bundle that chooses from this action set. It decides no tau."""
+    """The pretrained policy as a bundle that chooses from this action set."""
     (shape, arrays), features = _read_shipped_weights()
     manifest = BundleManifest(
         algorithm="ppo",
@@ -57,30 +58,6 @@ def load_pretrained_network(cost_model: CostModel) -> Weights:
     return weights.widen(trained.locate(list_feature_names(cost_model)))
 
 
-def load_weights(path: Path, features: FeatureNames) -> Weights:
-    """The network in a file of `save_weights`, for these features."""
-    weights, trained = _read_weights(path)
-    return weights.widen(trained.locate(features))
-
-
-def save_weights(arrays: dict[str, Float32], features: FeatureNames, path: Path) -> None:
-    """Write a network with the names of its features. Raises OSError."""
-    save_file(arrays, path, metadata={"features": msgspec.json.encode(features).decode()})
-
-
-def _read_weights(path: Path) -> tuple[Weights, FeatureNames]:
-    with safe_open(path, "numpy") as file:
-        features = msgspec.json.decode(file.metadata()["features"], type=FeatureNames)
-
-    arrays = load_file(path)
-    shape = NetworkShape(
-        state_size=len(features.state),
-        candidate_size=len(features.candidates),
-        hidden_size=len(arrays["hidden_bias"]),
-    )
-    return Weights(shape, arrays), features
-
-
 @cache
 def _read_shipped_weights() -> tuple[Weights, FeatureNames]:
-    return _read_weights(WEIGHTS)
+    return read_weights(WEIGHTS)

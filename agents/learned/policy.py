@@ -12,7 +12,8 @@ from msgspec.structs import replace
 from numpy.typing import NDArray
 
 from drlctl.agents.learned.bundle import Bundle
-from drlctl.agents.learned.network import MASKED_LOGIT
+from drlctl.agents.learned.default_tau import SITE_TAUS, choose_default_taus
+from drlctl.agents.learned.network import MASKED_LOGIT, ScoringNetwork
 from drlctl.agents.policy import NoDecision
 from drlctl.envs.features.encoder import Encoder, Features
 from drlctl.envs.features.pruned_encoder import PrunedEncoder
@@ -35,7 +36,7 @@ class BundlePolicy:
         self._encoder = (PrunedEncoder if bundle.manifest.is_pruned else Encoder)(cost_model)
         self._network = bundle.build_network()
         self._tau_network = bundle.build_tau_network()
-        self._taus = cost_model.job.taus if cost_model.job is not None else ()
+        self._taus = cost_model.job.taus if cost_model.job is not None else SITE_TAUS
 
     def reset(self, seed: int) -> None:
         """Does nothing, because the policy is deterministic."""
@@ -52,7 +53,8 @@ class BundlePolicy:
                 f" {observation.request_id} is for {observation.model!r}"
             )
 
-        features = self._encoder.encode(RawState.from_observation(observation))
+        raw = RawState.from_observation(observation)
+        features = self._encoder.encode(raw)
         logits = self._network.compute_logits(
             features.state[0], features.candidates[0], features.mask[0]
         )
@@ -67,9 +69,14 @@ class BundlePolicy:
             raise NoDecision(f"no candidate is reachable for request {observation.request_id}")
 
         decision = self.decisions[best]
-        if self._tau_network is None or observation.job is None or not observation.job.tau_due:
+        job = observation.job
+        if job is None or not job.tau_due:
             return decision
-        return replace(decision, tau=int(self._find_best_taus(features)[0]))
+        if self._tau_network is not None:
+            return replace(decision, tau=int(self._find_best_taus(self._tau_network, features)[0]))
+        if not job.overhead_steps:
+            return decision
+        return replace(decision, tau=int(choose_default_taus(raw, self._taus)[0]))
 
     def compute_scores(self, observation: Observation) -> NDArray[np.float32]:
         """The scores [K] of all candidates, with MASKED_LOGIT for those that are not allowed."""
@@ -92,14 +99,17 @@ class BundlePolicy:
     def choose_taus(self, raw: RawState) -> NDArray[np.int64]:
         """The taus with the highest scores, [N].
 
-        Raises NoDecision without a tau network, or if a score is not finite.
+        The pretrained network chooses them if the bundle has none for tau. Raises NoDecision if a
+        score is not finite.
         """
-        return self._find_best_taus(self._encoder.encode(raw))
+        if self._tau_network is None:
+            return choose_default_taus(raw, self._taus)
+        return self._find_best_taus(self._tau_network, self._encoder.encode(raw))
 
-    def _find_best_taus(self, features: Features) -> NDArray[np.int64]:
-        if self._tau_network is None or features.taus is None or features.tau_mask is None:
-            raise NoDecision("the bundle was trained without a training job, so it decides no tau")
-        logits = self._tau_network.compute_logits(features.state, features.taus, features.tau_mask)
+    def _find_best_taus(self, network: ScoringNetwork, features: Features) -> NDArray[np.int64]:
+        assert features.taus is not None, "a bundle with a network for tau has a job"
+        assert features.tau_mask is not None
+        logits = network.compute_logits(features.state, features.taus, features.tau_mask)
         if not np.isfinite(logits).all():
             raise NoDecision("a score of the tau network is not finite")
         return np.array(self._taus)[logits.argmax(axis=1)]

@@ -227,7 +227,8 @@ def load_site_job(site: Path, settings: Sequence[str], data: str) -> Scenario:
         *make_model_defaults(explicit),
     ]
     scenario = load_job_scenario("local", [*defaults, *explicit, "fit.data.partition=own"])
-    job = hand_tau_to_policy(site, scenario.fit, _list_keys(explicit))
+    saves_traffic = bool(site_config.goals.traffic_bytes)
+    job = hand_tau_to_policy(site, scenario.fit, _list_keys(explicit), saves_traffic=saves_traffic)
 
     # The name of the data is put in directly. As a setting, it could be taken for a folder of this
     # host.

@@ -183,7 +183,7 @@ def _substitute_pretrained(outdated: OutdatedBundle, files: BundleFiles) -> Bund
 
     It keeps that bundle's digest and files, so that all versions mean the same policy by them.
     """
-    # The pretrained network decides no tau, and no link or load counts as drift for it.
+    # The pretrained network needs no job's traits, and no link or load counts as drift for it.
     action_set = replace(outdated.cost_model, job=None, link_ranges=(), shortest_gap_s=0.0)
     bundle = build_pretrained_bundle(action_set, replace(outdated.provenance, timesteps=0))
     return replace(bundle, manifest=replace(bundle.manifest, digest=outdated.digest), files=files)

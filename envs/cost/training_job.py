@@ -54,8 +54,8 @@ class JobTraits(msgspec.Struct, frozen=True, kw_only=True):
         return self.taus.index(self.tau)
 
     def find_rows(self, taus: np.ndarray) -> np.ndarray:
-        """The tau actions that choose these values, each of which is one of `taus`."""
-        return np.searchsorted(self.taus, taus)
+        """The tau actions that choose these values, or else the next of `taus`."""
+        return np.searchsorted(self.taus, taus).clip(max=len(self.taus) - 1)
 
 
 class TrainingJob(msgspec.Struct, frozen=True, kw_only=True):

@@ -7,7 +7,8 @@ docs/evaluate/results.md names. A training that was stopped goes on when the com
 Processors round differently, so another kind gives other weights of about the same quality.
 
 PPO improves the network in ever new random scenarios, and its last weights are the result. No
-scenario selects among checkpoints, since one rare miss can dominate a mean.
+scenario selects among checkpoints, since one rare miss can dominate a mean. The network for tau
+follows (tau.py).
 """
 
 from __future__ import annotations
@@ -25,10 +26,13 @@ from typing import Any
 
 import torch
 
-from drlctl.agents.heuristics.pretrained import WEIGHTS, save_weights
+from drlctl.agents.heuristics.pretrained import WEIGHTS
+from drlctl.agents.learned.default_tau import TAU_FEATURES, TAU_WEIGHTS
+from drlctl.agents.learned.weight_files import save_weights
 from drlctl.envs.make import load_shipped_profile
 from drlctl.experiments.pretraining.improvement import FEATURES, NUM_NEW, Improver
 from drlctl.experiments.pretraining.scenarios import BASE_MODELS, draw_scenarios, write_uplinks
+from drlctl.experiments.pretraining.tau import train_tau_network
 from drlctl.runtime.errors import InvalidInput
 from drlctl.runtime.profiling.profile import Profile, load_profile
 from drlctl.runtime.storage.files import replace_atomically
@@ -126,12 +130,13 @@ def main() -> None:
         default=Path("runs/pretraining.pt"),
         help="file with the state after each round, from which a training goes on",
     )
-    parser.add_argument("--out", type=Path, default=WEIGHTS, help="file for the weights")
+    parser.add_argument("--out", type=Path, default=WEIGHTS.parent, help="folder for the two networks")
     given = parser.parse_args()
     logging.basicConfig(level=logging.INFO, format="%(message)s")
 
     profiles = [*map(load_shipped_profile, BASE_MODELS), *map(load_profile, given.profile)]
-    given.checkpoint.parent.mkdir(parents=True, exist_ok=True)
+    for needed in (given.checkpoint.parent, given.out):
+        needed.mkdir(parents=True, exist_ok=True)
     with tempfile.TemporaryDirectory() as folder:
         measured = write_uplinks(given.traces, Path(folder, "uplinks")) if given.traces else None
         improver = pretrain(
@@ -141,7 +146,8 @@ def main() -> None:
             checkpoint=given.checkpoint,
             measured=measured,
         )
-    save_weights(improver.scorer.arrays(), FEATURES, given.out)
+    save_weights(improver.scorer.arrays(), FEATURES, given.out / WEIGHTS.name)
+    save_weights(train_tau_network(given.seed).arrays(), TAU_FEATURES, given.out / TAU_WEIGHTS.name)
 
 
 if __name__ == "__main__":

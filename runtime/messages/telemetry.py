@@ -398,6 +398,11 @@ class JobView(msgspec.Struct, frozen=True, kw_only=True):
 
     A new tau applies to the coming round.
     """
+    overhead_steps: NotNegative = 0.0
+    """The time that the previous round did not spend on local steps, divided by that of one step.
+
+    It is 0 in the first round, and unless a policy decides the job's tau.
+    """
 
     def __post_init__(self) -> None:
         if self.num_steps > self.tau:

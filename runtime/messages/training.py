@@ -295,6 +295,8 @@ class RoundRecord(msgspec.Struct, frozen=True, kw_only=True):
 
     It is None without responses.
     """
+    used_rounds: float = 1.0
+    """How many of the job's `rounds` it has used up. Only a policy that changes epochs changes it."""
 
 
 class FitReport(Tagged, kw_only=True):
@@ -399,6 +401,10 @@ class Round(Tagged, kw_only=True, omit_defaults=True):
 
     0 is the client's own part, 1 that of the next client, and so on. Only 0 comes with weights.
     """
+    length: Annotated[float, msgspec.Meta(gt=0, le=100)] = 1.0
+    """In a job of epochs, the factor on their steps (runtime/training/tau/flexible_epochs.py)."""
+    overhead_steps: NotNegative = 0.0
+    """As in JobView."""
 
     @property
     def trains(self) -> bool:

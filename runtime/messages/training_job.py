@@ -115,10 +115,15 @@ def _check_own_data(job: FitJob) -> None:
 
 
 def _check_local_steps(job: FitJob) -> None:
-    if job.local.epochs and (job.architecture not in AVERAGED or job.tau.rule != "fixed"):
+    if job.local.epochs and (job.architecture not in AVERAGED or job.tau.rule == "adaptive"):
         raise ValueError(
-            "local.epochs needs the `federated` or `hierarchical` architecture and a fixed tau,"
-            f" which it replaces; got {job.architecture!r} and {job.tau.rule!r}"
+            "local.epochs needs the `federated` or `hierarchical` architecture, and no adaptive"
+            f" tau; got {job.architecture!r} and {job.tau.rule!r}"
+        )
+    if job.has_flexible_epochs and job.architecture != "federated":
+        raise ValueError(
+            "a policy can change local.epochs only in the `federated` architecture, got"
+            f" {job.architecture!r}; give tau.rule 'fixed'"
         )
     if job.local.optimiser != "sgd" and (job.tau.rule == "adaptive" or job.local.momentum):
         raise ValueError(
@@ -275,7 +280,10 @@ class LocalSpec(Config, kw_only=True):
     weight_decay: NotNegative = 0.0
     """Weight decay of the optimiser."""
     epochs: Count = 0
-    """Local epochs per round, instead of tau steps. 0: tau steps."""
+    """Local epochs per round, instead of tau steps. 0: tau steps.
+
+    With a decided tau, a policy may shorten or lengthen them, and the job takes the same time.
+    """
     momentum: Annotated[float, msgspec.Meta(ge=0, lt=1)] = 0.0
     """Momentum of a client's SGD, kept from round to round.
 
@@ -297,9 +305,11 @@ class LocalSpec(Config, kw_only=True):
     Live episodes take it from the profile.
     """
 
-    def count_steps(self, tau: int, num_examples: int) -> int:
-        """A client's local steps in a round: enough for `epochs` if they are set, else `tau`."""
-        return self.epochs * max(1, num_examples // self.batch_size) or tau
+    def count_steps(self, tau: int, num_examples: int, length: float = 1.0) -> int:
+        """A client's local steps in a round: `length` times the `epochs` if set, else `tau`."""
+        if not self.epochs:
+            return tau
+        return max(1, round(length * self.epochs * max(1, num_examples // self.batch_size)))
 
 
 class PrivacyConfig(Config, kw_only=True):
@@ -492,6 +502,11 @@ class FitJob(Config, kw_only=True):
     def clients_need_base(self) -> bool:
         """Whether clients get weights from the server in addition to those that they train."""
         return self.facts is not None and self.facts.num_frozen > 0
+
+    @property
+    def has_flexible_epochs(self) -> bool:
+        """Whether a policy may change the epochs (runtime/training/tau/flexible_epochs.py)."""
+        return bool(self.local.epochs) and self.tau.rule == "decided"
 
     @property
     def freezes_layers(self) -> bool:

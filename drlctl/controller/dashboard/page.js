@@ -382,7 +382,8 @@ function drawTraining({ training }) {
   const latest = (name) => rounds.findLast((each) => each[name] !== null)?.[name] ?? null;
   const size = (bytes) => (bytes >= 1e6 ? `${short(bytes / 1e6)} MB` : `${short(bytes / 1e3)} kB`);
   const decider = { policy: "policy", adaptive: "adaptive heuristic", configuration: "configuration" }[last.tau_by] ?? "job";
-  fill("#job", `${job.model}, rounds 1 to ${last.round} of at most ${job.rounds}`);
+  const hasChangedEpochs = rounds.some((each) => each.used_rounds !== 1);
+  fill("#job", `${job.model}, rounds 1 to ${last.round}${hasChangedEpochs ? "" : ` of at most ${job.rounds}`}`);
   figure("loss", latest("test_loss")?.toFixed(3), `test; training ${price(last.loss)} (pale)`);
   figure("accuracy", latest("accuracy") !== null && percent(latest("accuracy")), "on held-out data");
   figure("tau", `${last.tau} steps`, `set by the ${decider}`);

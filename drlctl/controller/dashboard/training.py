@@ -22,6 +22,7 @@ class RoundPoint(msgspec.Struct):
     down_bytes: tuple[int, int]
     tau_by: str = ""
     serving_s: float | None = None
+    used_rounds: float = 1.0
 
 
 class JobHeading(msgspec.Struct):

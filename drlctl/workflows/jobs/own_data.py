@@ -78,7 +78,8 @@ def run_on_machines(
         # client.
         sizes = [one.ready.num_examples for one in clients if one.ready is not None]
         epoch_steps = max(1, *(size // job.local.batch_size for size in sizes))
-        tau = job.local.epochs * epoch_steps if job.local.epochs else record.tau
+        has_fixed_epochs = job.local.epochs and not job.has_flexible_epochs
+        tau = job.local.epochs * epoch_steps if has_fixed_epochs else record.tau
 
         # Without the results on the clients' held-out data.
         rounds.append(replace(record, tau=tau, held_back={}, comparison=None))

@@ -123,9 +123,11 @@ def follow(
     if before := max(one.resumed_round for one in ready.values()):
         note(f"job {job.name!r} continues after round {before}")
     away = set[str]()
+    used_rounds: list[float] = []
 
     def on_record(record: RoundRecord, report: FitReport) -> None:
         on_round(record, report)
+        used_rounds.append(record.used_rounds)
         if record.round <= before:
             return
         if job.data.is_own:
@@ -136,7 +138,7 @@ def follow(
             note(*(f"{name} takes part from round {record.round} on" for name in returned))
             away.update(reasons)
             away.difference_update(record.clients)
-        progress(describe_round(job, record), record.round / job.rounds)
+        progress(describe_round(job, record), min(1.0, sum(used_rounds) / job.rounds))
 
     report = session.run(on_record, on_trouble=note)
     if result is not None and job.architecture != "local":
@@ -160,9 +162,11 @@ def describe_round(job: FitJob, record: RoundRecord) -> str:
     accuracy = f", accuracy {record.accuracy:.1%}" if record.accuracy is not None else ""
     missing = f", {len(record.missing)} missing" if record.missing else ""
     air = ", modelled air" if record.air is not None else ""
-    tau = "" if job.local.epochs else f", tau {record.tau}"
+    is_decided = record.tau_by == "policy"
+    tau = f", tau {record.tau}" if is_decided or not job.local.epochs else ""
+    total = "" if is_decided and job.local.epochs else f" of {job.rounds}"
     name = job.model if job.data.is_own else job.name
     return (
-        f"{name}: round {record.round} of {job.rounds}{tau}, loss"
+        f"{name}: round {record.round}{total}{tau}, loss"
         f" {record.loss:.3f}{accuracy}{missing}{air}"
     )

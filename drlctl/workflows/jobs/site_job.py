@@ -24,8 +24,8 @@ from drlctl.site.releases import ReleaseFolder
 MAX_ROUNDS = 200
 """Number of a job's first rounds that are kept."""
 NOBODY_DECIDES = (
-    "fit.tau.rule is 'decided', but no policy decides this job's tau: give --tau, or train a"
-    " policy for a site's federated job with `drlctl train --site --release`"
+    "fit.tau.rule is 'decided', but no policy decides this job's tau: give --tau, or run a"
+    " federated job without privacy on a site whose policy is a network"
 )
 
 
@@ -67,10 +67,11 @@ def read_site_job(site: Path, model: str) -> SiteJob | None:
     return None
 
 
-def hand_tau_to_policy(site: Path, job: FitJob, given: Sequence[str]) -> FitJob:
-    """Let the released policy decide the job's tau, if it has learned that.
+def hand_tau_to_policy(site: Path, job: FitJob, given: Sequence[str], *, saves_traffic: bool = False) -> FitJob:
+    """Let the released network decide the job's tau, unless the owner has set the work of a round.
 
-    It does not if the owner has set the work of a round.
+    One that was not trained for tau leaves it to the pretrained network, which may add rounds. So
+    that does not decide by default if the site `saves_traffic`.
 
     `given`: the keys that the owner has set. Raises InvalidConfig for a decided tau that no policy
     would decide, and InvalidRelease.
@@ -93,14 +94,23 @@ def hand_tau_to_policy(site: Path, job: FitJob, given: Sequence[str]) -> FitJob:
     release = releases.read(releases.find_present()).release
     if job.model in release.policies and job.architecture == "federated" and job.privacy is None:
         policy = releases.policy(release, job.model)
-        if policy.cost_model.job is not None and not policy.policy_spec:
-            return _begin_with_tau(site, job, policy.cost_model.job.tau, given)
-        # An own class may decide tau.
-        if policy.policy_spec and find_heuristic(policy.policy_spec) is None:
+        if not policy.policy_spec:
+            if policy.cost_model.job is not None:
+                return _begin_with_tau(site, job, policy.cost_model.job.tau, given)
+            return job if saves_traffic or not job.local.epochs else _free_epochs(job)
+        if find_heuristic(policy.policy_spec) is None:  # an own class may decide tau
             return job
     if demands_policy:
         raise InvalidConfig(NOBODY_DECIDES)
     return job
+
+
+def _free_epochs(job: FitJob) -> FitJob:
+    note(
+        f"while {job.model} serves requests, its policy may shorten or lengthen the rounds; the job"
+        " takes the same time, and --tau or --epochs overrides it"
+    )
+    return replace(job, tau=replace(job.tau, rule="decided"))
 
 
 def _begin_with_tau(site: Path, job: FitJob, tau: int, given: Sequence[str]) -> FitJob:

@@ -28,7 +28,7 @@ class JobRun(JobRounds):
 
     def __init__(self, job: TrainingJob, num_envs: int) -> None:
         super().__init__(job, num_envs)
-        self._job_view = JobObserver(num_envs)
+        self._job_view = JobObserver(num_envs, job.step_s)
         self.observed = np.empty(0)
         """The result of the last `observe`."""
 
@@ -87,7 +87,7 @@ class JobRun(JobRounds):
     def observe(
         self, now_s: np.ndarray, left_s: np.ndarray, outstanding_bytes: np.ndarray
     ) -> np.ndarray:
-        """The devices' view of the job, with the rows JOB_ROWS, [10, N].
+        """The devices' view of the job, with the rows JOB_ROWS, [11, N].
 
         `left_s`: duration of the local steps that are left.
         """

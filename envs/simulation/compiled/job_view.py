@@ -12,10 +12,11 @@ import numpy as np
 
 from drlctl.runtime.training.federated.job_view import TAU_VALID_S
 
-_NUM_ROUNDS, _TAU, _LANDED, _LASTED, _LOSS, _DROP, _DRIFT = range(7)
+_NUM_ROUNDS, _TAU, _LANDED, _LASTED, _LOSS, _DROP, _DRIFT, _OVERHEAD = range(8)
 """Rows of a round.
 
-Its weights arrive at _LANDED. _LASTED, _DROP (of the loss) and _DRIFT describe the round before it.
+Its weights arrive at _LANDED. _LASTED, _DROP (of the loss), _DRIFT and _OVERHEAD describe the round
+before it.
 """
 
 
@@ -26,8 +27,9 @@ class JobObserver:
     until the new weights have landed.
     """
 
-    def __init__(self, num_envs: int) -> None:
-        self._present, self._before = np.zeros((2, 7, num_envs))
+    def __init__(self, num_envs: int, step_s: float) -> None:
+        self._step_s = step_s
+        self._present, self._before = np.zeros((2, 8, num_envs))
         self._decided, self._decided_at_s = np.zeros((2, num_envs))
         """[N] each: the number of the round in which a decision last set tau, and when it did."""
 
@@ -56,12 +58,13 @@ class JobObserver:
         number = before[_NUM_ROUNDS] + 1
         lasted_s = landed_s - before[_LANDED]
         drop = before[_LOSS] - loss
-        self._present[:, envs] = np.stack([number, tau, landed_s, lasted_s, loss, drop, drift])
+        overhead = np.maximum(lasted_s / self._step_s - before[_TAU], 0.0)
+        self._present[:, envs] = np.stack([number, tau, landed_s, lasted_s, loss, drop, drift, overhead])
 
     def observe(
         self, now_s: np.ndarray, steps_left: np.ndarray, outstanding_bytes: np.ndarray
     ) -> np.ndarray:
-        """The view at `now_s`, [10, N].
+        """The view at `now_s`, [11, N].
 
         `steps_left`: local steps of the latest round that are not complete.
         """
@@ -85,6 +88,7 @@ class JobObserver:
                 known[_DRIFT],
                 outstanding_bytes,
                 is_tau_due.astype(np.float64),
+                known[_OVERHEAD],
             ]
         )
 

@@ -21,6 +21,7 @@ from drlctl.runtime.core.events import Instruction
 from drlctl.runtime.messages import Ack, JobView, Round, TauSpec
 from drlctl.runtime.training.common.ports import TRANSFER_BASE
 from drlctl.runtime.training.federated.job_view import ClientJobView
+from drlctl.runtime.training.tau.flexible_epochs import count_overhead_steps
 from drlctl.runtime.transport.emulated_link import EmulatedLink
 
 _ALONE = np.zeros(1, dtype=np.int64)
@@ -63,6 +64,8 @@ class SimulatedJob:
         self._start_s = start_s
         self._last_s = last_s
         self._view = ClientJobView()
+        self._last_round = 0, start_s
+        """The tau of the round that has begun last, and when."""
         self._busy_s = 0.0
         """When the device's work for requests ends."""
         self._resumes_s = 0.0
@@ -99,7 +102,10 @@ class SimulatedJob:
         number = int(rounds.num_rounds[0])
         tau = int(rounds.tau_now[0])
         loss = float(rounds.loss[0])
-        message = Round(round=number, tau=tau, num_rounds=number, loss=loss, drift=drift)
+        last_tau, began_at_s = self._last_round
+        self._last_round = tau, now_s
+        overhead = count_overhead_steps(last_tau, last_tau * self._job.step_s, now_s - began_at_s)
+        message = Round(round=number, tau=tau, num_rounds=number, loss=loss, drift=drift, overhead_steps=overhead)
         self._view.begin(message, now_s)
 
         self._left_s = float(rounds.compute_work_s(_ALONE)[0])

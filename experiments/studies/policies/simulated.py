@@ -343,10 +343,11 @@ def _find_deciders(
     Without a rule of its own, that is the policy if it decides taus and the job leaves them to it.
     """
     decider, tau, rule = unpack_policy(evaluated)
-    is_left_to_policy = rule is None and tau is not None and tau.rule == "decided"
+    has_job = scenario.job is not None
+    is_left_to_policy = has_job and rule is None and (tau is None or tau.rule == "decided")
     if (agent := find_agent(decider)) is not None:
         batch = AgentBatch(agent, sim, scenario, seeds)
-        return batch, batch if agent.decides_tau and (tau is None or is_left_to_policy) else rule
+        return batch, batch if agent.decides_tau and is_left_to_policy else rule
 
     if is_left_to_policy and isinstance(decider, TauRule):
         rule = decider

@@ -19,11 +19,13 @@ from msgspec.structs import replace
 
 from drlctl.runtime.errors import RoundFailed
 from drlctl.runtime.messages import FitPhase, FitReport, Round, RoundRecord
+from drlctl.runtime.training.aggregation.update import cap_claimed_examples
 from drlctl.runtime.training.common.calls import MAX_REASON_CHARS, STALLED, JobNode
 from drlctl.runtime.training.common.coroutines import wait_until
 from drlctl.runtime.training.common.tasks import Evaluate, Save
 from drlctl.runtime.training.tau.adaptive import LossSurface
 from drlctl.runtime.training.tau.control import AdaptiveTau, TauState, make_round_report
+from drlctl.runtime.training.tau.flexible_epochs import count_overhead_steps, count_used_rounds, limit_tau
 from drlctl.runtime.transport.frames import MAX_HEADER_BYTES
 
 UNSAVED_ROUNDS = 2
@@ -67,8 +69,14 @@ class JobLoop(ABC):
         self.records = list(prepared.records)
         self.num_rounds = len(self.records)
         """Rounds with new weights. The last one has no record while `is_evaluating`."""
+        self._saved_rounds = sum(1 - record.used_rounds for record in self.records)
+        """The rounds that shorter epochs have saved; negative after longer ones."""
+        self._length = 1.0
+        """The factor on the epochs of the present round."""
+        self._overhead_steps = 0.0
         self.is_evaluating = False
-        self.waits_for_evaluation = job.target_accuracy is not None or job.tau.rule == "decided"
+        is_tau_by_loss = job.tau.rule == "decided" and not job.has_flexible_epochs
+        self.waits_for_evaluation = job.target_accuracy is not None or is_tau_by_loss
         """Whether the next round depends on the evaluation. Otherwise clients train meanwhile."""
         self.initial_loss = prepared.initial_loss
         self.quorum = math.ceil(job.quorum_fraction * len(node.clients))
@@ -109,9 +117,14 @@ class JobLoop(ABC):
             self.message = str(exc)
 
     async def _train(self) -> None:
+        last_at_s = self.node.now_s - self._began_at_s
         while not self._is_over:
             weights, record = await self._retry_round()
+            if self.job.tau.rule == "decided":
+                record = self._measure_overhead(record, lasted_s=record.at_s - last_at_s)
+            last_at_s = record.at_s
             self.num_rounds = record.round
+            self._saved_rounds += 1 - record.used_rounds
             if self._rule is not None:
                 surface = LossSurface(*record.surface) if record.surface else None
                 costs = make_round_report(
@@ -134,9 +147,9 @@ class JobLoop(ABC):
         failures: dict[str, str] = {}
         while True:
             tau_by = "adaptive" if self.job.tau.rule == "adaptive" else "configuration"
-            if self.decided_tau and self.job.tau.rule == "decided":
-                tau_by = "policy"
-                self._tau = replace(self._tau, tau=min(self.decided_tau, self.job.tau.max_tau))
+            if self.job.tau.rule == "decided":
+                tau_by = "policy" if self.decided_tau else tau_by
+                self._follow_decided_tau()
 
             try:
                 weights, record = await self.run_round(self.make_order())
@@ -152,6 +165,25 @@ class JobLoop(ABC):
                 return weights, replace(
                     record, tau_by=tau_by, left_out=shorten_reasons(failures | record.left_out)
                 )
+
+    def _follow_decided_tau(self) -> None:
+        """Set the local steps of the next attempt."""
+        job = self.job
+        tau = min(self.decided_tau or self._tau.tau, job.tau.max_tau)
+        if job.has_flexible_epochs:
+            claims = {name: each.joined.num_examples for name, each in self.node.members.items()}
+            largest = max(cap_claimed_examples(claims, job.max_claim).values(), default=0)
+            epoch_steps = job.local.count_steps(tau, largest)
+            tau = limit_tau(self.decided_tau, epoch_steps, self._rounds_left)
+            self._length = tau / epoch_steps
+        self._tau = replace(self._tau, tau=tau)
+
+    def _measure_overhead(self, record: RoundRecord, lasted_s: float) -> RoundRecord:
+        """Note a round's overhead for the policy, and return the record with the budget it used."""
+        self._overhead_steps = count_overhead_steps(record.tau, record.compute_s, lasted_s)
+        if self._length == 1:
+            return record
+        return replace(record, used_rounds=count_used_rounds(record, lasted_s, self._length))
 
     async def _evaluate_and_save(self, record: RoundRecord) -> None:
         """Complete and publish a round's record, and write the checkpoint.
@@ -228,7 +260,11 @@ class JobLoop(ABC):
         """Whether the job ends with the present weights, if they have this accuracy."""
         target = self.job.target_accuracy
         is_reached = target is not None and accuracy is not None and accuracy >= target
-        return is_reached or self._tau.finished or self.num_rounds >= self.job.rounds
+        return is_reached or self._tau.finished or self._rounds_left <= 0
+
+    @property
+    def _rounds_left(self) -> float:
+        return self.job.rounds - self.num_rounds + self._saved_rounds
 
     @property
     def _is_over(self) -> bool:
@@ -245,6 +281,8 @@ class JobLoop(ABC):
             num_rounds=self.num_rounds,
             loss=next((loss for loss in losses if loss is not None and math.isfinite(loss)), None),
             drift=self.records[-1].drift if self.records else None,
+            length=self._length,
+            overhead_steps=self._overhead_steps,
             **fields,
         )
 

@@ -78,6 +78,7 @@ class ClientJobView:
             loss=self._round.loss,
             loss_drop=self._loss_drop,
             drift=self._round.drift or 0.0,
+            overhead_steps=self._round.overhead_steps,
             outstanding_bytes=outstanding_bytes,
             tau_due=self._round.num_rounds > self._decided_after
             or at_s - self._decided_at_s >= TAU_VALID_S,

@@ -282,7 +282,7 @@ class FederatedRound:
             num_steps = (
                 tau * job.edge_rounds
                 if self._cohort.has_edges
-                else job.local.count_steps(tau, counts[name])
+                else job.local.count_steps(tau, counts[name], self.order.length)
             )
             header = replace(
                 update.header, client=name, num_examples=counts[name], num_local_steps=num_steps

@@ -182,7 +182,7 @@ class ClientTrainer:
         )
 
     def _train(self, weights: np.ndarray, order: Round) -> LocalResult:
-        num_steps = self._job.local.count_steps(order.tau, self._local.num_examples)
+        num_steps = self._job.local.count_steps(order.tau, self._local.num_examples, order.length)
         return self._local.run(weights, num_steps, self._after_step, compare=order.compare)
 
     def _write(
