@@ -1,6 +1,6 @@
 # drlctl for nodes and the controller, without torch:  docker build -t drlctl .
 # With extras, such as training:                       docker build -t drlctl-train --build-arg EXTRAS=train .
-ARG BASE=docker.io/library/python:3.12-slim
+ARG BASE=docker.io/library/python:3.14-slim
 
 FROM ${BASE} AS build
 ARG EXTRAS=site

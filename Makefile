@@ -1,8 +1,10 @@
 # The commands for working on drlctl. Run `make` to list them, and start with `make demo` or `make test`.
-# You need only python3 and make: a target creates .venv if it is missing, and updates it when the dependencies change.
+# You need only Python and make: a target creates .venv if it is missing, and updates it when the dependencies change.
 # The text after `##` is a target's line in that list.
 
-PYTHON ?= python3
+# ONNX Runtime has no build for a newer Python than that of .python-version.
+PYTHON_VERSION := $(shell cat .python-version)
+PYTHON ?= python$(PYTHON_VERSION)
 SEEDS ?= 20
 LOWEST_EXTRAS ?= report
 LOWEST_TESTS := tests/test_platforms.py tests/runtime/storage/test_files.py tests/runtime/keys tests/runtime/transport
@@ -11,7 +13,6 @@ BIN := $(VENV)/bin
 # Empty files whose dates record the last installation. The demo needs fewer packages, so it has its own.
 STAMP := $(VENV)/.installed
 DEMO_STAMP := $(VENV)/.installed-demo
-OPENVINO := $(VENV)/openvino
 # drlctl/runtime and its three siblings are symbolic links to the top-level folders. A zip archive turns them into
 # text files, so a missing link triggers the installation, which restores it.
 MISSING_LINKS := $(foreach name,agents envs experiments runtime,$(if $(wildcard drlctl/$(name)/__init__.py),,link-$(name)))
@@ -25,7 +26,7 @@ export OMP_NUM_THREADS ?= 1
 help:  ## show this
 	@sed -n 's/^\([a-z]*\):.*## \(.*\)/  make \1\t\2/p' $(MAKEFILE_LIST) | expand -t 16
 	@echo
-	@echo "Options: PYTHON=python3.12 picks the interpreter for .venv; ARGS='--quick' is passed on to demo, test and bench."
+	@echo "Options: PYTHON=/path/to/python picks the interpreter for .venv; ARGS='--quick' is passed on to demo, test and bench."
 
 demo: $(DEMO_STAMP)  ## the main job: train an agent, compare it with the baselines, and deploy it on live nodes
 	@echo "== drlctl demo $(ARGS)"
@@ -55,9 +56,10 @@ soak: $(STAMP)  ## the randomised tests of messages and faults, with SEEDS=20 ti
 	@echo "== the tests of faults, with $(SEEDS) times the seeds"
 	@DRLCTL_SEEDS=$(SEEDS) $(BIN)/python -m pytest -n 2 tests/runtime/faults tests/drlctl/site/test_any_order.py $(ARGS)
 
-providers: $(OPENVINO)/.installed  ## the tests of execution providers, with OpenVINO as the second one
+providers: $(STAMP)  ## the tests of execution providers, with OpenVINO on an emulated Intel CPU; needs QEMU
 	@echo "== pytest with OpenVINO $(ARGS)"
-	@$(OPENVINO)/bin/python -m pytest tests/conformance/test_providers.py $(ARGS)
+	@scripts/intel.sh
+	@$(BIN)/python-intel -m pytest tests/conformance/test_providers.py $(ARGS)
 
 servers: $(STAMP)  ## install Triton, without which its tests are skipped; DRLCTL_TEST_SERVERS names another folder than .venv/servers
 	@echo "== installing Triton"
@@ -67,7 +69,7 @@ mac: $(STAMP)  ## the tests of sites in an imitation of macOS, which hides what 
 	@echo "== pytest without the facilities of Linux $(ARGS)"
 	@PYTHONPATH=$(CURDIR)/tests/without_linux $(BIN)/python -m pytest tests/drlctl/site tests/drlctl/operate $(ARGS)
 
-arm: $(STAMP)  ## join an emulated aarch64 device to an edge on this host, and compare the responses; needs Debian 12 and QEMU
+arm: $(STAMP)  ## join an emulated aarch64 device to an edge on this host, and compare the responses; needs QEMU and micromamba
 	@echo "== installing the emulated device"
 	@scripts/arm.sh
 	@DRLCTL_TEST_ARM=$(CURDIR)/$(VENV)/arm/python $(BIN)/python -m pytest --capture=no tests/test_arm.py
@@ -87,8 +89,8 @@ newest: $(STAMP)  ## requests to the last commit, installed as a wheel and from 
 	@scripts/newest.sh
 
 lock: $(STAMP)  ## write constraints.txt for the ranges in pyproject.toml; ARGS=--upgrade takes the newest versions, except of torch
-	@{ grep '^torch==' constraints.txt; echo 'onnxruntime-openvino; sys_platform == "linux" and platform_machine == "x86_64"'; } | \
-	  $(BIN)/uv pip compile --quiet --universal --python-version 3.11 --all-extras --no-annotate --custom-compile-command 'make lock' \
+	@{ grep '^torch==' constraints.txt; echo 'onnxruntime-ep-openvino; sys_platform == "linux" and platform_machine == "x86_64"'; } | \
+	  $(BIN)/uv pip compile --quiet --universal --python-version $(PYTHON_VERSION) --all-extras --no-annotate --custom-compile-command 'make lock' \
 	  --output-file constraints.txt $(ARGS) pyproject.toml -
 
 kept: $(STAMP)  ## write this version's messages, model folder, bundle, profile and settings into tests/kept, for the tests of later versions
@@ -131,21 +133,12 @@ clean:  ## remove .venv, caches and build products; runs/ and the model cache st
 	rm -rf $(VENV) build dist docs/_build *.egg-info .mypy_cache .ruff_cache .pytest_cache .hypothesis .import_linter_cache
 	find . -name __pycache__ -type d -prune -exec rm -rf {} +
 
-# onnxruntime-openvino would overwrite onnxruntime, so it gets its own virtual environment. A .pth file adds the other packages of .venv.
-$(OPENVINO)/.installed: $(STAMP)
-	@echo "== installing onnxruntime-openvino into $(OPENVINO) (about 250 MB)"
-	@$(BIN)/python -m venv --clear $(OPENVINO)
-	@$(OPENVINO)/bin/pip install --quiet --disable-pip-version-check --no-deps onnxruntime-openvino -c constraints.txt
-	@$(BIN)/python -c 'import sysconfig; print("import site; site.addsitedir(%r)" % sysconfig.get_path("purelib"))' > $(OPENVINO)/drlctl.pth
-	@mv $(OPENVINO)/drlctl.pth $(OPENVINO)/lib/python*/site-packages/
-	@touch $@
-
 $(STAMP): EXTRAS := train,report,dev
 $(DEMO_STAMP): EXTRAS := train,report
 $(STAMP) $(DEMO_STAMP): pyproject.toml constraints.txt drlctl/__init__.py $(MISSING_LINKS)
-	@command -v $(PYTHON) >/dev/null || { echo "error: no $(PYTHON) here; install Python 3.11 or newer" >&2; exit 1; }
-	@$(PYTHON) -c 'import sys; sys.exit(sys.version_info < (3, 11))' || \
-	  { echo "error: $(PYTHON) is $$($(PYTHON) -V 2>&1); drlctl needs Python 3.11 or newer: make PYTHON=python3.11 ..." >&2; exit 1; }
+	@command -v $(PYTHON) >/dev/null || { echo "error: no $(PYTHON) here; install it, for example with 'uv python install $(PYTHON_VERSION)'" >&2; exit 1; }
+	@$(PYTHON) -c 'import sys; sys.exit(sys.version_info < (3, 14))' || \
+	  { echo "error: $(PYTHON) is $$($(PYTHON) -V 2>&1); drlctl needs Python $(PYTHON_VERSION): make PYTHON=python$(PYTHON_VERSION) ..." >&2; exit 1; }
 	@test -x $(BIN)/python || { echo "== making $(VENV) with $$($(PYTHON) -V)"; $(PYTHON) -m venv $(VENV); }
 	@test -x $(BIN)/pip || { echo "error: $(VENV) has no pip; on Debian: apt-get install python3-venv, then make clean" >&2; exit 1; }
 	@$(BIN)/python scripts/install.py --editable --fast $(EXTRAS)

@@ -185,6 +185,6 @@ def _run_git(*arguments: str) -> str | None:
     command = ["git", "--git-dir=.git", *arguments]
     try:
         done = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, check=True)
-    except (FileNotFoundError, subprocess.CalledProcessError):
+    except FileNotFoundError, subprocess.CalledProcessError:
         return None
     return done.stdout.strip()

@@ -146,7 +146,7 @@ def _call(command: Callable[[], object]) -> object:
         with raise_on_signal():
             return command()
     # typer ends quietly if the reader of stdout has gone, as in `| head`.
-    except (typer.Exit, typer.Abort, BrokenPipeError):
+    except typer.Exit, typer.Abort, BrokenPipeError:
         raise
     except (Exception, KeyboardInterrupt, Terminated) as exc:
         if _is_usage(exc):

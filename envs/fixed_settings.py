@@ -3,11 +3,10 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
-from typing import Any, Generic, NoReturn, TypeVar
+from typing import Any, NoReturn
 
 from drlctl.runtime.errors import InvalidInput
 
-_Value = TypeVar("_Value")
 _FIX = (
     "make a new environment, for example with scenario=drlctl.load_scenario(NAME,"
     ' settings=["workload.rate_per_s=20"])'
@@ -28,17 +27,17 @@ def refuse_options(options: Mapping[str, Any] | None) -> None:
         raise InvalidInput(f"reset takes no options, got {', '.join(map(repr, options))}; {_FIX}")
 
 
-class SetOnce(Generic[_Value]):
+class SetOnce[Value]:
     """An attribute that only the constructor can set."""
 
     def __set_name__(self, owner: type, name: str) -> None:
         self._name = name
 
-    def __get__(self, env: object, owner: type) -> _Value:
-        value: _Value = self if env is None else vars(env)[self._name]  # type: ignore[assignment]
+    def __get__(self, env: object, owner: type) -> Value:
+        value: Value = self if env is None else vars(env)[self._name]  # type: ignore[assignment]
         return value
 
-    def __set__(self, env: object, value: _Value) -> None:
+    def __set__(self, env: object, value: Value) -> None:
         if self._name in vars(env):
             refuse_attribute(self._name)
         vars(env)[self._name] = value

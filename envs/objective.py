@@ -12,7 +12,7 @@ from __future__ import annotations
 import operator
 from collections.abc import Callable, Mapping
 from functools import reduce
-from typing import Any, NamedTuple, Protocol, TypeVar
+from typing import Any, NamedTuple, Protocol
 
 from drlctl.runtime.config.parsing import Config
 from drlctl.runtime.core.topology import require
@@ -20,7 +20,6 @@ from drlctl.runtime.errors import InvalidConfig
 from drlctl.runtime.messages import ANSWERED, Breakdown, Outcome, Status
 from drlctl.runtime.messages.common import NotNegative
 
-Value_co = TypeVar("Value_co", covariant=True)
 """A float for one request, an array for several."""
 
 
@@ -63,22 +62,22 @@ class Objective(Config, kw_only=True):
             )
 
 
-class Quantities(Protocol[Value_co]):
+class Quantities[Value](Protocol):
     """The quantities of a request. Predictions have their expected values."""
 
     @property
-    def latency_s(self) -> Value_co:
+    def latency_s(self) -> Value:
         """Time from arrival until the client had the response.
 
         A failed request counts at least its deadline, even if rejected at once.
         """
 
     @property
-    def miss(self) -> Value_co:
+    def miss(self) -> Value:
         """1 if there was no response by the deadline."""
 
     @property
-    def error(self) -> Value_co:
+    def error(self) -> Value:
         """1 if the prediction was wrong or the request failed.
 
         In the cost model's estimates, it is the probability of that. A late response is a miss, but
@@ -86,26 +85,26 @@ class Quantities(Protocol[Value_co]):
         """
 
     @property
-    def energy_joules(self) -> Value_co:
+    def energy_joules(self) -> Value:
         """Energy of the device, from the energy model (runtime/energy/model.py)."""
 
     @property
-    def uplink_bytes(self) -> Value_co:
+    def uplink_bytes(self) -> Value:
         """Bytes sent from the device."""
 
     @property
-    def leakage(self) -> Value_co:
+    def leakage(self) -> Value:
         """1 if the raw input left the device, and 0 if nothing did.
 
         For intermediate tensors, it is their measured distance correlation with the input.
         """
 
     @property
-    def memory_bytes(self) -> Value_co:
+    def memory_bytes(self) -> Value:
         """Peak memory of the tiers that computed, encoded or decoded anything for the request."""
 
     @property
-    def wan_bytes(self) -> Value_co:
+    def wan_bytes(self) -> Value:
         """Bytes sent to the cloud; 0 after a miss, because their number comes with the response."""
 
 

@@ -7,7 +7,7 @@ import math
 import os
 from collections.abc import Iterable, Sequence
 from pathlib import Path
-from typing import Annotated, Any, NamedTuple, TypeVar
+from typing import Annotated, Any, NamedTuple
 
 import msgspec
 from msgspec.structs import asdict, replace
@@ -43,8 +43,6 @@ from drlctl.runtime.training.access import check_file, check_files, list_allowed
 from drlctl.runtime.transport.codecs import find_codec, is_for_images, is_for_video
 from drlctl.runtime.transport.codecs.compact import COMPACT
 from drlctl.runtime.transport.codecs.video import CAMERA
-
-_Table = TypeVar("_Table", bound=Config)
 
 SCENARIO_DIR = Path(__file__).parent / "scenarios"
 
@@ -453,7 +451,7 @@ class Scenario(Config, kw_only=True):
         if not self.workload.soft_slo:  # only then do episodes have a timeout
             kept.add("workload.timeout_s")
 
-        def stretch_table(name: str, table: _Table) -> _Table:
+        def stretch_table[Table: Config](name: str, table: Table) -> Table:
             changes = {}
             for field, value in asdict(table).items():
                 key = f"{name}.{field}"

@@ -114,8 +114,6 @@ def test_wheels_of_a_clone_a_zip_and_the_sdist_are_equal_and_complete(
 
     assert content(build(unzipped, "wheel")) == files
     with tarfile.open(build(clone, "sdist")) as sdist:
-        # Debian 12's Python 3.11.2 has no filters.
-        sdist.extraction_filter = getattr(tarfile, "data_filter", None)
         sdist.extractall(tmp_path / "sdist")
     assert content(build(next((tmp_path / "sdist").iterdir()), "wheel")) == files
 

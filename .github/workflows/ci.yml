@@ -20,12 +20,11 @@ jobs:
       fail-fast: false
       matrix:
         host: [ubuntu-latest, ubuntu-24.04-arm]
-        python: ["3.11", "3.14"]
     steps:
       - uses: actions/checkout@v4
       - uses: actions/setup-python@v5
         with:
-          python-version: ${{ matrix.python }}
+          python-version-file: .python-version
       - run: .ci/run
 
   lowest:
@@ -38,7 +37,7 @@ jobs:
       - uses: actions/checkout@v4
       - uses: actions/setup-python@v5
         with:
-          python-version: "3.11"
+          python-version-file: .python-version
       - run: make lowest LOWEST_EXTRAS=ci ARGS="-n 2"
 
   macos:
@@ -48,7 +47,7 @@ jobs:
       - uses: actions/checkout@v4
       - uses: actions/setup-python@v5
         with:
-          python-version: "3.12"
+          python-version-file: .python-version
       - run: make test long ARGS="tests/test_platforms.py tests/test_packaging.py tests/agents tests/envs tests/conformance"
 
   windows:
@@ -59,6 +58,6 @@ jobs:
       - uses: actions/checkout@v4
       - uses: actions/setup-python@v5
         with:
-          python-version: "3.12"
+          python-version-file: .python-version
       - run: python scripts/install.py train,report,dev
       - run: python -m pytest tests/test_platforms.py -m "not live"

@@ -367,7 +367,7 @@ def find_outdated(files: BundleFiles) -> OutdatedBundle | None:
     """
     try:
         found = msgspec.json.decode(files.manifest, type=OutdatedBundle)
-    except (msgspec.MsgspecError, ValueError, RecursionError):  # `open_bundle` explains the error
+    except msgspec.MsgspecError, ValueError, RecursionError:  # `open_bundle` explains the error
         return None
 
     number = _read_feature_number(found.feature_schema)

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import io
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 import msgspec
 import torch
@@ -21,8 +21,6 @@ from drlctl.envs.features.names import NUMBERED, Columns, FeatureNames
 from drlctl.runtime.errors import InvalidInput
 from drlctl.runtime.storage.newer_data import describe_newer_file
 
-Agent = TypeVar("Agent", bound=BaseAlgorithm)
-
 _FEATURES_KEY = "feature_names"
 
 
@@ -32,7 +30,9 @@ def save_agent(agent: BaseAlgorithm, features: FeatureNames, path: Path) -> None
     agent.save(path)
 
 
-def load_agent(agent: Agent, features: FeatureNames, path: Path, *, decides_tau: bool) -> Agent:
+def load_agent[Agent: BaseAlgorithm](
+    agent: Agent, features: FeatureNames, path: Path, *, decides_tau: bool
+) -> Agent:
     """A saved agent, with the code of `agent`, and its environment that has these features.
 
     Raises InvalidInput if the file is damaged, or has features of a newer version.

@@ -71,7 +71,7 @@ def read_curve(path: Path) -> list[CurvePoint]:
     for line in path.read_bytes().splitlines():
         try:
             points.append(msgspec.json.decode(line, type=CurvePoint))
-        except (msgspec.MsgspecError, UnicodeDecodeError):
+        except msgspec.MsgspecError, UnicodeDecodeError:
             break
     return points
 

@@ -295,7 +295,7 @@ def about_the_job(seen: Seen, work: Path, num_classes: int) -> dict[str, bool]:
     for shop in SHOPS:
         start, end, later = (counts[shop] for counts in seen.traffic)
         job, rest = (
-            Traffic._make(map(operator.sub, second, first))
+            Traffic._make(map(operator.sub, second, first, strict=True))
             for first, second in ((start, end), (end, later))
         )
         updates = 4 * (NUM_FEATURES + 1) * num_classes * sum(shop in names for names in clients)

@@ -456,7 +456,7 @@ def main() -> None:
             failed += [
                 f"{name} ({setting})" for setting, has_passed in verdicts.items() if not has_passed
             ]
-        except (OSError, subprocess.CalledProcessError):
+        except OSError, subprocess.CalledProcessError:
             traceback.print_exc()
             failed.append(f"{name} (error)")
 

@@ -18,7 +18,7 @@ import time
 from collections.abc import Callable, Sequence
 from functools import partial
 from pathlib import Path
-from typing import NamedTuple, TypeVar
+from typing import NamedTuple
 
 import numpy as np
 
@@ -31,8 +31,6 @@ from drlctl.runtime.models.build import ensure_model
 from drlctl.runtime.transport.codecs import is_for_images
 from drlctl.runtime.transport.codecs.payload import pack, unpack
 from drlctl.runtime.transport.frames import count_frame_bytes
-
-T = TypeVar("T")
 
 
 class Outcome(NamedTuple):
@@ -94,7 +92,7 @@ def try_option(engine: Engine, option: str, file: np.ndarray) -> Outcome:
     return Outcome(cpu_s, sent_bytes, int(logits.argmax()), float(first - second))
 
 
-def time_cpu(work: Callable[[], T]) -> tuple[T, float]:
+def time_cpu[T](work: Callable[[], T]) -> tuple[T, float]:
     start_s = time.thread_time()
     result = work()
     return result, time.thread_time() - start_s

@@ -156,6 +156,7 @@ def compare(
 
     (name, reference), *others = results.items()
     cost = reference.mean("cost")
+    assert cost is not None, "every episode has a cost"
     cells: dict[str, tuple[Cell, str]] = {
         "episodes": (len(seeds), ""),
         name: (cost, ".3f"),
@@ -164,7 +165,7 @@ def compare(
     for label, arm in others:
         cells[f"{label}, %"] = (express_in_percent(compute_difference(arm, reference)), "+.1f")
         if arm.num_trainings > 1:
-            worst_cost = arm.average_by_training("cost").max()
+            worst_cost = float(arm.average_by_training("cost").max())
             cells["its worst training, %"] = (100 * (worst_cost / cost - 1), "+.1f")
     return cells | extra
 

@@ -138,7 +138,7 @@ def main() -> None:
         {"policy": "", "mean": "+.1f", "median": "+.1f", "worst": "+.0f", "at most 3 % above": ""},
     )
     for name, row in rows.items():
-        close = Share((row <= 3).sum(), len(row))
+        close = Share(int((row <= 3).sum()), len(row))
         table.add(name, estimate_mean(row), np.median(row), row.max(), close)
 
 

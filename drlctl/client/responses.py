@@ -348,7 +348,7 @@ def _list_most_likely(
     count = int(np.count_nonzero(probabilities >= MIN_LABEL_PROBABILITY))
     best = (-probabilities).argsort(kind="stable")[:count]
     names = map(manifest.classes.__getitem__, best.tolist())
-    return tuple(map(ClassScore, names, probabilities[best].tolist()))
+    return tuple(map(ClassScore, names, probabilities[best].tolist(), strict=False))
 
 
 def _read_objects(

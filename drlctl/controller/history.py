@@ -14,7 +14,7 @@ import time
 from collections import Counter, defaultdict, deque
 from collections.abc import Callable, Collection
 from statistics import median
-from typing import Generic, NamedTuple, TypeVar
+from typing import NamedTuple
 
 import msgspec
 
@@ -49,8 +49,6 @@ MAX_RELEASES = 8
 """Most releases that are kept for the requests that they have decided."""
 MAX_EVENTS = 50
 MAX_ACTIONS = 6
-
-T = TypeVar("T")
 
 
 class DecisionBasis(NamedTuple):
@@ -174,7 +172,7 @@ class Event(msgspec.Struct, frozen=True):
     details: str
 
 
-class FairLog(Generic[T]):
+class FairLog[T]:
     """The last entries of several devices.
 
     When the log is full, the device with the most loses one, so none can push out the others.

@@ -175,7 +175,7 @@ def _read_last_requests(path: Path, number: int) -> list[Recorded]:
         for line in reversed(_read_tail(each, (number - len(found)) * LINE_BYTES).splitlines()):
             try:
                 found.append(decoder.decode(line))
-            except (msgspec.MsgspecError, ValueError, RecursionError):
+            except msgspec.MsgspecError, ValueError, RecursionError:
                 continue  # the first line is cut off, and the last may still be written
             if len(found) == number:
                 return found[::-1]

@@ -16,8 +16,8 @@ import os
 import socket
 import ssl
 import sys
-from collections.abc import Iterable
-from contextlib import suppress
+from collections.abc import Iterable, Iterator
+from contextlib import contextmanager, suppress
 from datetime import UTC, datetime
 from pathlib import Path
 
@@ -68,10 +68,18 @@ def load_certificate(keys: Path, hosts: Iterable[str], tls: ssl.SSLContext) -> N
         return
 
     # The disk may have refused the files, so the certificate is loaded from memory.
-    # Python reads a certificate only from a file.
-    with open(os.memfd_create("certificate"), "wb", buffering=0) as file:
-        file.write(server)
-        tls.load_cert_chain(f"/proc/self/fd/{file.fileno()}")
+    with _offer_as_file(server) as certificate, _offer_as_file(server) as key:
+        tls.load_cert_chain(certificate, key)
+
+
+@contextmanager
+def _offer_as_file(data: bytes) -> Iterator[str]:
+    """The path of a pipe with a few kilobytes, because Python reads a certificate only by path."""
+    reading, writing = os.pipe()
+    with open(reading, "rb"):
+        with open(writing, "wb") as file:
+            file.write(data)
+        yield f"/proc/self/fd/{reading}"
 
 
 def _may_stay(path: Path, signer: ec.EllipticCurvePrivateKey, names: set[x509.GeneralName]) -> bool:
@@ -84,7 +92,7 @@ def _may_stay(path: Path, signer: ec.EllipticCurvePrivateKey, names: set[x509.Ge
         authority = x509.load_pem_x509_certificate(path.with_suffix(".crt").read_bytes())
         server.verify_directly_issued_by(authority)
         known = server.extensions.get_extension_for_class(x509.SubjectAlternativeName).value
-    except (FileNotFoundError, ValueError, InvalidSignature, x509.ExtensionNotFound):
+    except FileNotFoundError, ValueError, InvalidSignature, x509.ExtensionNotFound:
         return False
     return authority.public_key() == signer.public_key() and names.issubset(known)
 

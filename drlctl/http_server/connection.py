@@ -271,7 +271,7 @@ class HttpConnection(asyncio.BufferedProtocol):
         self._header_bytes += len(data)
         try:
             self._parse(data)
-        except (httptools.HttpParserError, httptools.HttpParserUpgrade):
+        except httptools.HttpParserError, httptools.HttpParserUpgrade:
             text = b"The request is no valid HTTP/1.1, or its path or headers are too long.\n"
             self.close(HttpResponse(text, 400))
 

@@ -270,7 +270,7 @@ def _leave_when_stopped(member: RunningMember, configurator: SiteConfigurator) -
 
     try:
         yield
-    except (Terminated, KeyboardInterrupt):  # the node was still starting
+    except Terminated, KeyboardInterrupt:  # the node was still starting
         leave()
         raise
     leave()

@@ -321,7 +321,9 @@ def _subtract_report(now: StatusReport, before: StatusReport | None) -> StatusRe
     ]
     latencies = now.latencies
     if latencies and before.latencies:
-        numbers = tuple(map(operator.sub, latencies.numbers, before.latencies.numbers))
+        numbers = tuple(
+            map(operator.sub, latencies.numbers, before.latencies.numbers, strict=False)
+        )
         latencies = LatencyCounts(
             numbers=numbers, total_s=max(0.0, latencies.total_s - before.latencies.total_s)
         )

@@ -53,7 +53,7 @@ def stop_command(folder: Path) -> bool:
         if not any(file.path == str(path) for file in process.open_files()):
             return False
         process.terminate()
-    except (OSError, ValueError, psutil.Error):
+    except OSError, ValueError, psutil.Error:
         return False
 
     def has_ended() -> bool:

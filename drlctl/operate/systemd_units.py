@@ -117,16 +117,15 @@ def _list_readable(options: NodeOptions, more: Sequence[Path]) -> list[Path]:
 
 
 def _may_use_accelerator(options: NodeOptions) -> bool:
-    import onnxruntime  # `drlctl status` needs this module, also where that import fails
+    # `drlctl status` needs this module, also where ONNX Runtime cannot be imported.
+    from drlctl.runtime.inference.accelerators import list_accelerators
 
     train_on = options.train_on or ("cuda" if options.data else "cpu")
     if not train_on.startswith("cpu"):
         return True
     if options.providers:
         return options.providers != ("cpu",)
-    return not {"CPUExecutionProvider", "AzureExecutionProvider"}.issuperset(
-        onnxruntime.get_available_providers()
-    )
+    return bool(list_accelerators())
 
 
 def install(units: Sequence[Unit], *, starts: bool = True) -> None:

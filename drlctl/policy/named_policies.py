@@ -217,7 +217,7 @@ class NamedPolicyProcess:
         try:
             self._ask(observation, speeds)
             return msgspec.convert(self._receive(self._budget_s), Decision)
-        except (EOFError, ConnectionError):
+        except EOFError, ConnectionError:
             if time.monotonic() - self._asked_at_s > RESTART_S:
                 self._stop()
                 self._start()

@@ -239,7 +239,9 @@ class StableDecisions:
         kind = self._look_up(observation)
         numbers = _list_numbers(observation)
         for box in kind.boxes:
-            if all(map(le, box.lows, numbers)) and all(map(le, numbers, box.highs)):
+            if all(map(le, box.lows, numbers, strict=True)) and all(
+                map(le, numbers, box.highs, strict=True)
+            ):
                 kind.last_used = box
                 return box.decision
 

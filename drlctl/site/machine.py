@@ -310,7 +310,7 @@ def _join_unless_member(folder: Path, token: Token, name: str, host: str) -> Mac
         )
         if found not in known.controller_hosts:
             known = replace(known, controller_host=found)
-    except (NotAllowed, InvalidConfig):  # it was removed, or has lost its key
+    except NotAllowed, InvalidConfig:  # it was removed, or has lost its key
         return _join(folder, token, name, hosts, REPLY_TIMEOUT_S)
     except PeerLost:  # the controller is away, or was restored from a copy without this machine
         with contextlib.suppress(NotAllowed, PeerLost, InvalidConfig, OSError):

@@ -200,7 +200,7 @@ class Registry:
         connections = [self._followers[one.key][0] for one in expired if one.key in self._followers]
         try:
             self._depart(expired, "it does not report")
-        except (DrlctlError, OSError):  # health names the disk, and the next call tries again
+        except DrlctlError, OSError:  # health names the disk, and the next call tries again
             return []
         return connections
 

@@ -395,7 +395,7 @@ class ReleaseFolder:
                     for one in (model.manifest, *list_stored_files(self.manifest(model)))
                 ]
                 needed.update(one.sha256 for one in (file, *release.policy_files, *models))
-        except (InvalidRelease, UnknownModel):  # it is unknown what is needed
+        except InvalidRelease, UnknownModel:  # it is unknown what is needed
             return
 
         for path in self._list_contents():

@@ -22,14 +22,13 @@ from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import FIRST_COMPLETED, Future, ProcessPoolExecutor, wait
 from functools import partial
 from pathlib import Path
-from typing import Any, Generic, NamedTuple, TypeVar
+from typing import Any, NamedTuple
 
 from drlctl.runtime.errors import InvalidInput, PeerLost, SystemFailure
 from drlctl.runtime.host.limits import count_usable_processors
 from drlctl.runtime.host.progress import Progress, ignore_progress
 from drlctl.runtime.storage.files import write_atomically
 
-Result = TypeVar("Result")
 Files = dict[str, bytes]
 """Relative path -> content."""
 
@@ -53,7 +52,7 @@ class Part(NamedTuple):
     """Where the part writes its files; None if it writes none."""
 
 
-Function = Callable[[Part, Progress], Result]
+type Function[Result] = Callable[[Part, Progress], Result]
 """A function that runs one part and reports its progress as it goes.
 
 It has to be importable by its name.
@@ -71,7 +70,7 @@ class News(NamedTuple):
     """The files in the part's folder that changed."""
 
 
-def spread(
+def spread[Result](
     function: Function[Result],
     parts: Sequence[Part],
     *,
@@ -110,7 +109,7 @@ def spread(
             yield parts[index], result
 
 
-class _Workers(NamedTuple, Generic[Result]):
+class _Workers[Result](NamedTuple):
     """Other processes that run one function, on this host or on others."""
 
     capacity: Callable[[], int]
@@ -126,7 +125,7 @@ class _Workers(NamedTuple, Generic[Result]):
     """A queue of News."""
 
 
-def _run(
+def _run[Result](
     workers: _Workers[Result], parts: Sequence[Part], show: Callable[[int, str, float], None]
 ) -> Iterator[tuple[int, Result]]:
     """Keep the workers busy, and yield each part's index with its result.
@@ -191,7 +190,9 @@ def _write_files(folder: Path, files: Files) -> None:
 
 
 @contextlib.contextmanager
-def _start_local_workers(function: Function[Result], capacity: int) -> Iterator[_Workers[Result]]:
+def _start_local_workers[Result](
+    function: Function[Result], capacity: int
+) -> Iterator[_Workers[Result]]:
     """Processes of this host. They work in the parts' own folders."""
     # The processes inherit it, and share the processors.
     os.environ.setdefault("OMP_NUM_THREADS", "1")
@@ -210,7 +211,7 @@ def _start_local_workers(function: Function[Result], capacity: int) -> Iterator[
             pool.shutdown(cancel_futures=True)
 
 
-def _work_here(function: Function[Result], index: int, part: Part, news: Any) -> Result:
+def _work_here[Result](function: Function[Result], index: int, part: Part, news: Any) -> Result:
     return function(part, lambda step, share: news.put(News(index, step, share, {})))
 
 
@@ -218,7 +219,9 @@ def _work_here(function: Function[Result], index: int, part: Part, news: Any) ->
 
 
 @contextlib.contextmanager
-def _start_ray_workers(function: Function[Result], address: str) -> Iterator[_Workers[Result]]:
+def _start_ray_workers[Result](
+    function: Function[Result], address: str
+) -> Iterator[_Workers[Result]]:
     """The processors of a Ray cluster.
 
     Ray places the tasks, and this module repeats those whose worker was lost.
@@ -260,7 +263,7 @@ def _start_ray_workers(function: Function[Result], address: str) -> Iterator[_Wo
         ray.shutdown()
 
 
-def _work_there(
+def _work_there[Result](
     function: Function[Result], index: int, part: Part, files: Files | None, news: Any
 ) -> Result:
     """Do a part in a temporary folder, whose files travel with the progress."""

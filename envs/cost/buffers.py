@@ -7,14 +7,11 @@ avoids allocating arrays. `BySize` keeps its arrays for each N.
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import TypeVar
-
-T = TypeVar("T")
 
 KEPT_SIZES = 4
 
 
-class BySize(dict[int, T]):
+class BySize[T](dict[int, T]):
     """Buffers by number of states, created at first use. Only the `KEPT_SIZES` newest are kept."""
 
     def __init__(self, make: Callable[[int], T]) -> None:

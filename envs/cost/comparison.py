@@ -230,5 +230,5 @@ def _name_parts(
     latency: Times, expected_s: Sequence[float], measured_s: Sequence[float]
 ) -> dict[Part, Times]:
     """Collect the latency and the times of the tiers that were expected to compute."""
-    tiers = zip(TIERS, map(Times, expected_s, measured_s), strict=True)
+    tiers = zip(TIERS, map(Times, expected_s, measured_s, strict=True), strict=True)
     return {"latency": latency, **{tier: times for tier, times in tiers if times.expected_s > 0}}

@@ -672,7 +672,7 @@ def connect_live(
             waits=waits,
             keys=keys,
         )
-    except (DrlctlError, OSError):
+    except DrlctlError, OSError:
         for system in other_devices:
             system.close()
         nodes.stop()

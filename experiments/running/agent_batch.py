@@ -52,7 +52,7 @@ class AgentBatch:
             return chosen
 
         devices = self._sim.request_ids[episodes] // self._scenario.workload.num_requests
-        askers = list(map(Asker, episodes.tolist(), devices.tolist()))
+        askers = list(map(Asker, episodes.tolist(), devices.tolist(), strict=True))
         asked = raw if is_asked.all() else raw.part(episodes)
         chosen[episodes], taus = self._agent.choose_for(asked, askers)
 

@@ -12,7 +12,6 @@ import time
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator
 from functools import partial
-from typing import TypeVar
 
 from drlctl.runtime.artifacts.manifest import Manifest, StoredFile, parse_manifest
 from drlctl.runtime.artifacts.store import ArtifactStore
@@ -36,8 +35,6 @@ AGAIN_S = 1.0
 QUEUE_S = 0.03
 """The delay that a download may add to its link."""
 SMALLEST_WINDOW_BYTES = 4096
-
-T = TypeVar("T")
 
 
 class DownloadWindow:
@@ -162,7 +159,7 @@ def fetch_small(session: Session | None, file: StoredFile, store: ArtifactStore)
     return data
 
 
-def _download(session: Session | None, file: StoredFile, receive: Callable[[Session], T]) -> T:
+def _download[T](session: Session | None, file: StoredFile, receive: Callable[[Session], T]) -> T:
     """Download a file with `receive`, and a second time if its bytes are wrong."""
     if session is None:
         raise _make_missing_error(file)

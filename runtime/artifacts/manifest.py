@@ -400,7 +400,7 @@ class Manifest(msgspec.Struct, frozen=True, kw_only=True, dict=True):
     def are_own_inputs(self, specs: Sequence[TensorSpec]) -> bool:
         """Whether the tensors of a request are those that a user's network takes."""
         return 0 < len(specs) == len(self.own_inputs) and all(
-            map(TensorType.accepts, self.own_inputs, specs)
+            map(TensorType.accepts, self.own_inputs, specs, strict=True)
         )
 
     def is_text_list(

@@ -150,7 +150,7 @@ def _load_tokenizer(spec: TextInput) -> TextEncoder:
 def _report_broken_tokenizer() -> Iterator[None]:
     try:
         yield
-    except (KeyboardInterrupt, SystemExit, OutOfMemory):
+    except KeyboardInterrupt, SystemExit, OutOfMemory:
         raise
     except BaseException as exc:  # a panic of its Rust code is no Exception
         raise InvalidModel(

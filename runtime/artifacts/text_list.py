@@ -65,7 +65,7 @@ def _split(values: np.ndarray, layout: list[list[int]]) -> list[np.ndarray]:
     try:
         if sum(sizes) != values.size:
             raise ValueError(f"it has room for {sum(sizes)}")
-        return list(map(np.reshape, np.split(values, np.cumsum(sizes[:-1])), shapes))
+        return list(map(np.reshape, np.split(values, np.cumsum(sizes[:-1])), shapes, strict=True))
     except ValueError as exc:
         raise InvalidTensor(
             f"the layout of a list of texts does not fit its {values.size} values: {exc}"

@@ -60,7 +60,7 @@ def _parse(source: Path) -> list[ast.AST]:
         return []
     try:
         return list(ast.walk(ast.parse(source.read_bytes())))
-    except (SyntaxError, ValueError):
+    except SyntaxError, ValueError:
         return []
     except OSError as exc:
         raise InvalidConfig(

@@ -20,7 +20,6 @@ from typing import (
     Annotated,
     Any,
     Literal,
-    TypeVar,
     Union,
     dataclass_transform,
     get_args,
@@ -32,9 +31,6 @@ from msgspec.structs import replace
 
 from drlctl.runtime.errors import InvalidConfig, find_similar_name
 from drlctl.runtime.storage.text import read_text
-
-T = TypeVar("T")
-S = TypeVar("S", bound=msgspec.Struct)
 
 FilePath = Annotated[str, msgspec.Meta(extra={"file": "path"})]
 """Type of a field with the path of a file or folder."""
@@ -75,7 +71,7 @@ class Config(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
                 raise InvalidConfig(f"{name} must be {format_range(limits)}, got {value}")
 
 
-def decode_config(data: dict[str, Any], kind: type[T], origin: str) -> T:
+def decode_config[T](data: dict[str, Any], kind: type[T], origin: str) -> T:
     """Convert plain data to a typed configuration.
 
     Raises InvalidConfig with the key and the allowed keys.
@@ -198,7 +194,7 @@ def _parse_quantity(key: str, text: str) -> float | str:
     raise InvalidConfig(f"the unit of {key} must be one of {', '.join(units)}, got {text!r}")
 
 
-def locate_files(config: S, folder: Path) -> S:
+def locate_files[S: msgspec.Struct](config: S, folder: Path) -> S:
     """Make the relative paths in FilePath and NameOrPath fields absolute, relative to `folder`.
 
     Default values are not paths and stay as they are.

@@ -14,7 +14,6 @@ and many responses would be late. The simulators use the same rule.
 from __future__ import annotations
 
 import math
-from typing import TypeVar
 
 import numpy as np
 
@@ -49,10 +48,8 @@ multiple of its duration, which must not inflate the expected waits.
 ROUNDING_S = 1e-9
 """Differences up to this are rounding errors. It is far below any real duration."""
 
-Seconds = TypeVar("Seconds", float, np.ndarray)
 
-
-def compute_max_wait_s(slack_s: Seconds) -> Seconds:
+def compute_max_wait_s[Seconds: (float, np.ndarray)](slack_s: Seconds) -> Seconds:
     """The longest wait of a request with this slack; negative if it cannot be on time."""
     return USABLE_SLACK * slack_s + ROUNDING_S
 

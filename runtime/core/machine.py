@@ -15,7 +15,7 @@ from __future__ import annotations
 
 import math
 from collections import Counter
-from typing import Any, TypeVar
+from typing import Any
 
 from msgspec import UNSET
 from msgspec.structs import replace
@@ -42,8 +42,6 @@ from drlctl.runtime.host.software import SOFTWARE_VERSION
 from drlctl.runtime.keys.identity import split_address
 from drlctl.runtime.messages import NOBODY, Receipt, StartEpisode, StatusReport, extract_client
 from drlctl.runtime.messages.health import MAX_ERROR_CHARS, UNREACHED, Condition
-
-Feature = TypeVar("Feature")
 
 
 class NodeMachine:
@@ -116,7 +114,7 @@ class NodeMachine:
         self._features += features
         self._index_features()
 
-    def unplug(self, kind: type[Feature]) -> Feature | None:
+    def unplug[Feature](self, kind: type[Feature]) -> Feature | None:
         """Remove the feature of this class, and return it; None if the node has none."""
         feature = next((each for each in self._features if isinstance(each, kind)), None)
         self._features = [each for each in self._features if each is not feature]
@@ -129,7 +127,7 @@ class NodeMachine:
             [each for each in self._features if isinstance(each, RequestHook)]
         )
 
-    def get_feature(self, kind: type[Feature]) -> Feature:
+    def get_feature[Feature](self, kind: type[Feature]) -> Feature:
         """The feature of this class."""
         return next(each for each in self._features if isinstance(each, kind))
 

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Collection, Iterable, Sequence
-from typing import Any, Generic, TypeVar
+from typing import Any
 
 import msgspec
 
@@ -16,8 +16,6 @@ from drlctl.runtime.core.clients import KnownClient
 from drlctl.runtime.core.events import Event, Inspect, Instruction
 from drlctl.runtime.core.request import Attempt, Request, Response
 from drlctl.runtime.messages import Decision, Outcome, StatusReport
-
-AnyRequest = TypeVar("AnyRequest", bound=Request, contravariant=True)  # noqa: PLC0105
 
 
 class EpisodeBegan(msgspec.Struct, frozen=True):
@@ -67,7 +65,7 @@ class Extension:
         return status
 
 
-class RequestHook(Generic[AnyRequest]):
+class RequestHook[AnyRequest: Request]:
     """A feature that follows each request, such as a cache.
 
     It may answer a request before that is computed, and it sees how the request ends.

@@ -98,7 +98,7 @@ def decode_limits(data: bytes, known: RequestLimits) -> RequestLimits:
     try:
         limits = msgspec.json.decode(data, type=RequestLimits)
         has_old_cascade = msgspec.json.decode(data, type=_OldCascade).cascade_below > 0
-    except (msgspec.DecodeError, ValueError):
+    except msgspec.DecodeError, ValueError:
         return replace(
             known,
             max_similarity=0.0,

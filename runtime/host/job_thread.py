@@ -9,13 +9,9 @@ import threading
 from collections import deque
 from collections.abc import Callable
 from contextlib import suppress
-from typing import Generic, TypeVar
-
-Job = TypeVar("Job")
-Result = TypeVar("Result")
 
 
-class JobThread(Generic[Job, Result]):
+class JobThread[Job, Result]:
     """Performs submitted jobs, puts the results into `done`, and calls `wake` after each.
 
     A result of None is not reported.

@@ -3,9 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Collection, Iterator
-from typing import TypeVar
 
-Item = TypeVar("Item")
 Progress = Callable[[str, float], None]
 """Receives the name of the current step and the completed share of the whole, in [0, 1]."""
 
@@ -22,7 +20,9 @@ def scale_progress(progress: Progress, start: float, stop: float) -> Progress:
     return lambda step, share: progress(step, start + share * (stop - start))
 
 
-def divide_progress(progress: Progress, items: Collection[Item]) -> Iterator[tuple[Item, Progress]]:
+def divide_progress[Item](
+    progress: Progress, items: Collection[Item]
+) -> Iterator[tuple[Item, Progress]]:
     """Each item, with a progress callback for its equal part of the whole."""
     for index, item in enumerate(items):
         yield item, scale_progress(progress, index / len(items), (index + 1) / len(items))

@@ -4,15 +4,13 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable
 from concurrent.futures import ThreadPoolExecutor
-from typing import TypeVar
 
 from drlctl.runtime.host.limits import count_usable_cores
 
-Item = TypeVar("Item")
-Reply = TypeVar("Reply")
 
-
-def map_in_threads(function: Callable[[Item], Reply], items: Iterable[Item]) -> list[Reply]:
+def map_in_threads[Item, Reply](
+    function: Callable[[Item], Reply], items: Iterable[Item]
+) -> list[Reply]:
     """The function's results, in the order of the items.
 
     This is faster than a loop for functions that release Python's lock for most of their time: ONNX

@@ -7,12 +7,15 @@ session shows that, so `find_start_error` runs a tiny graph.
 from __future__ import annotations
 
 import io
+import json
 import logging
 import os
 import re
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager, nullcontext, redirect_stdout
 from functools import cache
+from importlib import import_module
+from importlib.util import find_spec
 
 import numpy as np
 import onnxruntime as ort
@@ -46,7 +49,17 @@ class MissingProvider(SystemFailure):
 
 def has_provider(provider: str) -> bool:
     """Whether this installation of ONNX Runtime contains a provider, such as `cuda:1`."""
-    return PROVIDERS[split_name(provider)[0]].full_name in ort.get_available_providers()
+    name, _ = split_name(provider)
+    _register_plugin(name)
+    return PROVIDERS[name].full_name in ort.get_available_providers()
+
+
+@cache
+def _register_plugin(name: str) -> None:
+    """Load a provider's plugin, if it is installed. It is listed only if it finds a device."""
+    plugin = PROVIDERS[name].plugin
+    if plugin and find_spec(plugin):
+        ort.register_execution_provider_library(name, import_module(plugin).get_library_path())
 
 
 def list_accelerators() -> list[tuple[str, str]]:
@@ -111,10 +124,18 @@ def create_session(
     name, _ = split_name(provider)
     kind = PROVIDERS[name]
     if not has_provider(provider):
+        if kind.plugin:
+            fix = "which needs a device of its maker"
+        else:
+            fix = "uninstall other onnxruntime packages"
         raise MissingProvider(
-            f"this installation of ONNX Runtime does not have it; install {kind.package}, uninstall"
-            " other onnxruntime packages, and restart the node"
+            f"this installation of ONNX Runtime does not have it; install {kind.package}, {fix},"
+            " and restart the node"
         )
+    if name == "openvino":
+        _add_openvino(options, provider, settings)
+        return ort.InferenceSession(model, options, enable_fallback=0)
+
     library_error = _load_cuda() if name in ("cuda", "tensorrt") else ""
 
     providers = [_configure(provider, settings)]
@@ -127,6 +148,24 @@ def create_session(
         reason = library_error or "its device, driver or a library is missing"
         raise MissingProvider(f"it cannot start: {reason}")
     return session
+
+
+def _add_openvino(options: ort.SessionOptions, provider: str, settings: Mapping[str, str]) -> None:
+    """Let a session use OpenVINO's first device of the named kind. Raises MissingProvider."""
+    name, wanted = split_name(provider)
+    kind = PROVIDERS[name]
+    devices = {
+        device.ep_metadata[kind.device_option]: device
+        for device in ort.get_ep_devices()
+        if device.ep_name == kind.full_name
+    }
+    # Several GPUs are called GPU.0, GPU.1 and so on.
+    label = next((label for label in devices if label.startswith(wanted)), None)
+    if label is None:
+        raise MissingProvider(f"it cannot start: it finds only {', '.join(devices)}")
+
+    properties = {label.partition(".")[0]: {**dict(kind.exact_options), **settings}}
+    options.add_provider_for_devices([devices[label]], {"load_config": json.dumps(properties)})
 
 
 def _configure(provider: str, settings: Mapping[str, str]) -> tuple[str, dict[str, str]]:

@@ -15,7 +15,7 @@ are in grey levels, so that a threshold has the same meaning for all images.
 
 from __future__ import annotations
 
-from typing import Annotated, Generic, Literal, TypeVar
+from typing import Annotated, Literal
 
 import msgspec
 import numpy as np
@@ -30,8 +30,6 @@ NUM_BLOCKS = 8
 
 An object of interest is assumed to cover about an eighth of the image's width.
 """
-
-A = TypeVar("A")
 
 
 class FilterConfig(Config, kw_only=True):
@@ -79,7 +77,7 @@ class FilterResult(msgspec.Struct, frozen=True, kw_only=True):
         return self.reason == "unchanged"
 
 
-class StreamFilter(Generic[A]):
+class StreamFilter[A]:
     """Filters the frames of one stream.
 
     Call `check` for each frame in order, and `record_response` with the predictions of processed

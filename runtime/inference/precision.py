@@ -59,7 +59,7 @@ def agree(found: Tensors, expected: Tensors, *, is_exact: bool) -> bool:
     """
     if is_exact or len(found) != len(expected):
         return measure_deviation(found, expected).relative <= TOLERANCE
-    return all(map(_agree_roughly, found, expected))
+    return all(map(_agree_roughly, found, expected, strict=False))
 
 
 def _agree_roughly(found: np.ndarray, expected: np.ndarray) -> bool:

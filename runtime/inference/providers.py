@@ -58,6 +58,8 @@ class Provider(NamedTuple):
     """
     partner: str = ""
     """The provider for the same device that computes what this one cannot; empty: none."""
+    plugin: str = ""
+    """The module that adds it to the usual ONNX Runtime; empty if its package replaces that."""
 
 
 PROVIDERS = {
@@ -69,10 +71,11 @@ PROVIDERS = {
     ),
     "openvino": Provider(
         "OpenVINOExecutionProvider",
-        "onnxruntime-openvino",
-        "device_type",
+        "onnxruntime-ep-openvino",
+        "ov_device",
         devices=("GPU", "NPU", "CPU"),
-        exact_options=(("precision", "ACCURACY"),),
+        exact_options=(("EXECUTION_MODE_HINT", "ACCURACY"),),
+        plugin="onnxruntime_ep_openvino",
     ),
     "coreml": Provider("CoreMLExecutionProvider", "onnxruntime", "MLComputeUnits"),
     "directml": Provider("DmlExecutionProvider", "onnxruntime-directml", "device_id"),

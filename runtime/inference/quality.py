@@ -123,7 +123,7 @@ def make_prediction_kind(manifest: Manifest) -> Kind:
 
 def stack_summaries(summaries: Sequence[np.ndarray]) -> np.ndarray:
     """The summaries of N answers as one array [N, ...]. Shorter summaries are padded with zeros."""
-    shape = np.max([summary.shape for summary in summaries], axis=0)
+    shape = list(map(max, zip(*(summary.shape for summary in summaries), strict=True)))
     return np.stack([_pad(summary, shape) for summary in summaries])
 
 

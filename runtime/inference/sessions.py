@@ -380,7 +380,7 @@ def open_session(graph: Graph, provider: str) -> ort.InferenceSession:
     if provider == CPU:
         return _open_on_cpu(graph)
     if provider == "openvino:CPU":
-        return _open_and_compare(graph, provider, {"num_of_threads": str(graph.num_threads)})
+        return _open_and_compare(graph, provider, {"INFERENCE_NUM_THREADS": str(graph.num_threads)})
     if split_name(provider)[0] == "tensorrt":
         return _open_on_tensorrt(graph, provider)
     return _open_and_compare(graph, provider, {})

@@ -52,7 +52,7 @@ def is_signed(data: bytes, signature: str, public: str) -> bool:
         Ed25519PublicKey.from_public_bytes(bytes.fromhex(public)).verify(
             bytes.fromhex(signature), data
         )
-    except (InvalidSignature, ValueError):
+    except InvalidSignature, ValueError:
         return False
     return True
 

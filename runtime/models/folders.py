@@ -68,7 +68,7 @@ def is_build(folder: Path, name: str) -> bool:
     """Whether a folder has a manifest of this model, of any format."""
     try:
         manifest = msgspec.json.decode((folder / MANIFEST_NAME).read_bytes(), type=_AnyManifest)
-    except (OSError, ValueError, RecursionError, msgspec.MsgspecError):
+    except OSError, ValueError, RecursionError, msgspec.MsgspecError:
         return False
     return manifest.model == name
 

@@ -117,7 +117,7 @@ def read_known_spec(name: str) -> ModelSpec | None:
         return None
     try:
         return msgspec.convert(entry.spec, ModelSpec)
-    except (msgspec.MsgspecError, InvalidConfig):
+    except msgspec.MsgspecError, InvalidConfig:
         return None
 
 

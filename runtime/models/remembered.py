@@ -6,7 +6,7 @@ import hashlib
 import os
 from collections.abc import Iterable, Sequence
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 import msgspec
 from msgspec.structs import asdict, replace
@@ -25,8 +25,6 @@ from drlctl.runtime.models.spec.options import NO_SAMPLES, ModelOptions
 from drlctl.runtime.models.spec.preprocessing import NEVER_GUESSED
 from drlctl.runtime.models.spec.settings import OPTION, Settings, update_origins
 from drlctl.runtime.models.spec.zoo import ModelSpec
-
-Options = TypeVar("Options", bound=msgspec.Struct)
 
 
 def choose_name(target: str) -> str:
@@ -177,7 +175,7 @@ def select_given(options: msgspec.Struct) -> dict[str, Any]:
     }
 
 
-def _leave_out(kept: Options, fields: Iterable[str]) -> Options:
+def _leave_out[Options: msgspec.Struct](kept: Options, fields: Iterable[str]) -> Options:
     defaults = type(kept)()
     return replace(
         kept, **{name: getattr(defaults, name) for name in fields if name in kept.__struct_fields__}

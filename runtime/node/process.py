@@ -36,7 +36,7 @@ from collections.abc import Callable
 from contextlib import AbstractContextManager, ExitStack, closing, suppress
 from functools import partial
 from pathlib import Path
-from typing import Any, NamedTuple, Protocol, TypeVar
+from typing import Any, NamedTuple, Protocol
 
 import msgspec
 from msgspec.structs import replace
@@ -74,8 +74,6 @@ from drlctl.runtime.node.workers.supervisor import WorkerSupervisor
 from drlctl.runtime.training.worker import TrainingWorker
 from drlctl.runtime.transport.codecs.payload import NO_PAYLOAD, Payload
 from drlctl.runtime.transport.sockets import Context, Descriptor, Endpoint, Waker
-
-T = TypeVar("T")
 
 MAX_ROUNDS = 16
 """Most messages that one step reads from each socket before HTTP gets its turn, and vice versa."""
@@ -418,7 +416,7 @@ class NodeLoop:
             if not reply.done():
                 reply.set_exception(PeerLost("the device has stopped"))
 
-    async def submit(
+    async def submit[T](
         self,
         submit: Submit,
         payload: Payload,

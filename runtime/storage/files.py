@@ -16,14 +16,12 @@ import sys
 import tempfile
 from collections.abc import Iterator, Mapping
 from pathlib import Path, PurePath
-from typing import BinaryIO, Literal, TypeVar
+from typing import BinaryIO, Literal
 
 import msgspec
 
 from drlctl.runtime.errors import DrlctlError, InvalidConfig, InvalidInput
 from drlctl.runtime.storage.text import report_skipped
-
-T = TypeVar("T")
 
 _NOT_SUPPORTED = frozenset(
     {
@@ -113,8 +111,8 @@ def resolve_below(folder: Path, name: str) -> Path | None:
         return None
     try:
         root = folder.resolve()
-        path = (root / relative).resolve()
-    except (OSError, ValueError, RuntimeError):  # circular links, a null byte
+        path = Path(os.path.realpath(root / relative, strict=os.path.ALLOW_MISSING))
+    except OSError, ValueError:  # circular links, a null byte
         return None
     return path if root in path.parents else None
 
@@ -215,7 +213,7 @@ def write_json(path: Path, value: object) -> None:
     write_atomically(path, encode_json(value))
 
 
-def read_json(
+def read_json[T](
     path: Path, kind: type[T], what: str, *, error: type[DrlctlError] = InvalidInput, fix: str = ""
 ) -> T:
     """Read a JSON file as `kind`. `what` names the content in error messages, such as "a profile".
@@ -258,7 +256,7 @@ def write_with_spare(path: Path, data: bytes) -> None:
     write_if_changed(get_spare_path(path), data)
 
 
-def read_with_spare(
+def read_with_spare[T](
     path: Path, kind: type[T], what: str, error: type[DrlctlError], fix: str
 ) -> T | None:
     """Like `read_json`, but from the second copy if the first is damaged.

@@ -5,16 +5,13 @@ from __future__ import annotations
 import contextlib
 import hashlib
 from collections.abc import Callable
-from typing import TypeVar
 
 import msgspec
 
 from drlctl.runtime.storage.files import get_cache_dir, write_atomically
 
-T = TypeVar("T")
 
-
-def measure_once(key: object, kind: type[T], measure: Callable[[], T]) -> T:
+def measure_once[T](key: object, kind: type[T], measure: Callable[[], T]) -> T:
     """Return the cached result for a key, or else measure and cache it.
 
     A damaged or read-only cache only costs the time of the measurement.

@@ -81,5 +81,5 @@ def _find_source(host: str, family: socket.AddressFamily) -> str:
         with socket.socket(family, socket.SOCK_DGRAM) as probe:
             probe.connect((host, _ANY_PORT))
             return str(probe.getsockname()[0])
-    except (OSError, ValueError, TypeError):
+    except OSError, ValueError, TypeError:
         return ""

@@ -11,7 +11,7 @@ import itertools
 import secrets
 import time
 from collections.abc import Sequence
-from typing import Any, TypeVar
+from typing import Any
 
 import numpy as np
 
@@ -35,8 +35,6 @@ from drlctl.runtime.messages import (
 from drlctl.runtime.transport.emulated_link import REQUEST_ID_BITS
 from drlctl.runtime.transport.frames import from_frames, to_frames
 from drlctl.runtime.transport.sockets import Context, Poller
-
-Reply = TypeVar("Reply")
 
 CONNECT_S = 5.0
 RETRY_S = 0.02
@@ -163,7 +161,7 @@ class Session:
         """
         return self.ask(OfferQuery(request_id=next(self._ids)), Offer, timeout_s)[0]
 
-    def ask(
+    def ask[Reply](
         self,
         query: Submit | StatusQuery | ServiceQuery | ManifestQuery | DeviceCall | FrigateReport,
         kind: type[Reply],

@@ -437,7 +437,7 @@ class Router:
             address = ipaddress.ip_address(
                 str(self._last_part.get("Peer-Address")) if self._last_part is not None else ""
             )
-        except (zmq.ZMQError, ValueError):
+        except zmq.ZMQError, ValueError:
             return ""
         address = getattr(address, "ipv4_mapped", None) or address
         if address.is_loopback or address.is_link_local:

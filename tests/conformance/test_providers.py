@@ -19,6 +19,7 @@ import pytest
 from drlctl.runtime.artifacts.examples import load_examples
 from drlctl.runtime.core.topology import TierConfig, Topology
 from drlctl.runtime.errors import InvalidTensor
+from drlctl.runtime.inference.accelerators import has_provider
 from drlctl.runtime.inference.engine import Engine
 from drlctl.runtime.inference.providers import CPU, PROVIDERS
 from drlctl.runtime.messages import Decision
@@ -27,11 +28,7 @@ from drlctl.runtime.transport.session import Session
 from drlctl.runtime.transport.sockets import Context
 from tests.support.live.waiting import wait_for_all_tiers, wait_until
 
-HERE = [
-    name
-    for name, kind in PROVIDERS.items()
-    if name != CPU and kind.full_name in ort.get_available_providers()
-]
+HERE = [name for name in PROVIDERS if name != CPU and has_provider(name)]
 pytestmark = pytest.mark.skipif(
     not HERE, reason="this installation of ONNX Runtime has no execution provider but the CPU"
 )

@@ -156,7 +156,7 @@ class Rival:
                 response: ResponseBody = await reply.json()
                 response["parameters"]["exact"] = not self._options.shrink
                 return response
-        except (ClientError, TimeoutError):
+        except ClientError, TimeoutError:
             return None
         finally:
             self._sent_at_s[server].remove(began_s)

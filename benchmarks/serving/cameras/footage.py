@@ -11,7 +11,7 @@ from collections.abc import Iterable, Iterator, Sequence
 from contextlib import suppress
 from fractions import Fraction
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 import av
 import numpy as np
@@ -23,8 +23,6 @@ FIRST_SCORED = 10
 """Footage plays in a loop. The frames after that cut do not count, since the clip has no such."""
 CAMERA_OPTIONS = {"preset": "veryfast", "tune": "zerolatency", "crf": "23", "g": "20"}
 """x264 without B-frames, and with a key frame at least every 2 s."""
-
-Clip = TypeVar("Clip")
 
 
 def film(clip: Path, target: Path) -> None:
@@ -63,7 +61,7 @@ def list_packet_bytes(footage: Path) -> list[int]:
         return [packet.size for packet in source.demux(video=0) if packet.size]
 
 
-def deal_clips(clips: Sequence[Clip], num_cameras: int) -> list[list[Clip]]:
+def deal_clips[Clip](clips: Sequence[Clip], num_cameras: int) -> list[list[Clip]]:
     """The cameras' clips in each of the fewest runs that play all of them."""
     endless = itertools.cycle(clips)
     num_runs = math.ceil(len(clips) / num_cameras)

@@ -16,6 +16,7 @@ import logging
 from collections.abc import Sequence
 from concurrent.futures import ProcessPoolExecutor
 from functools import partial
+from multiprocessing import get_context
 
 from benchmarks.serving.neighbours.cameras import LADDERS, Cameras, Run, play
 from benchmarks.serving.neighbours.live import measure_live
@@ -60,7 +61,7 @@ def measure_simulated(recorder: Recorder, seeds: range, duration_s: float) -> No
             "% from a neighbour": ".0f",
         },
     )
-    with ProcessPoolExecutor(count_usable_cores()) as pool:
+    with ProcessPoolExecutor(count_usable_cores(), get_context("fork")) as pool:
         for name, usual in SITUATIONS.items():
             for ladder in LADDERS:
                 cameras = usual._replace(ladder=ladder, duration_s=duration_s)

@@ -148,7 +148,7 @@ def send(site: Site, device: str, due_at_s: float) -> Answer:
         connection.request("POST", f"/v2/models/{MODEL}/infer", IMAGE.read_bytes())
         response = connection.getresponse()
         body = json.load(response)
-    except (OSError, http.client.HTTPException):
+    except OSError, http.client.HTTPException:
         return Answer(device, is_on_time=False, is_from_neighbour=False)
     finally:
         connection.close()

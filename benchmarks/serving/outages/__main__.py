@@ -14,6 +14,7 @@ import argparse
 import logging
 from collections.abc import Sequence
 from concurrent.futures import ProcessPoolExecutor
+from multiprocessing import get_context
 from pathlib import Path
 from statistics import fmean
 
@@ -94,7 +95,7 @@ def main() -> None:
     ladder = read_ladder(given.ladder)
     numbers = range(given.first, given.first + given.count)
     situations = [draw_situation(number, ladder, given.traces) for number in numbers]
-    with ProcessPoolExecutor(count_usable_cores()) as pool:
+    with ProcessPoolExecutor(count_usable_cores(), get_context("fork")) as pool:
         own = list(pool.map(judge_drlctl, situations))
         rivals = judge_rivals(situations, list(pool.map(rate_fallbacks, situations)))
         clairvoyant = list(pool.map(judge_clairvoyant, situations))

@@ -40,7 +40,7 @@ def find_machine_faults() -> set[str]:
     """The faults of this run that do not depend on its input."""
     try:
         kind, period = Path(os.environ.get(BROKEN, "")).read_text(encoding="ascii").split()
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return set()
     return {kind} if next(broken_runs) % int(period) == 0 else set()
 

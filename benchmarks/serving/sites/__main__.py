@@ -13,6 +13,7 @@ from __future__ import annotations
 import argparse
 import logging
 from concurrent.futures import ProcessPoolExecutor
+from multiprocessing import get_context
 from statistics import fmean
 from typing import NamedTuple
 
@@ -91,7 +92,7 @@ def main() -> None:
         dict.fromkeys(SiteScore._fields, ".1f") | {"lead": "+.1f", "recovery": "+.1f"},
     )
     scores = []
-    with ProcessPoolExecutor(count_usable_cores()) as pool:
+    with ProcessPoolExecutor(count_usable_cores(), get_context("fork")) as pool:
         for score in pool.map(judge, names):
             scores.append(score)
             table.add(*score)

@@ -231,7 +231,9 @@ class Offloader:
             return outputs, response.computed_on
 
         expected = self._measure(local, size)
-        if self._randomness == "unseeded" or all(map(is_same_output, outputs, expected)):
+        if self._randomness == "unseeded" or all(
+            map(is_same_output, outputs, expected, strict=False)
+        ):
             self._verified |= keys
         else:
             self._mismatched_versions.add(response.version)

@@ -43,5 +43,5 @@ def read_latest_job(site: Path) -> JobCurves | None:
     try:
         path = max(site.glob("jobs/*/last.json"), key=lambda each: each.stat().st_mtime)
         return msgspec.json.decode(path.read_bytes(), type=JobCurves)
-    except (OSError, ValueError, msgspec.MsgspecError):
+    except OSError, ValueError, msgspec.MsgspecError:
         return None

@@ -61,7 +61,7 @@ async def forward(
                 writer.write(b"GET %b HTTP/1.0\r\nHost: localhost\r\n\r\n" % target)
                 first = await reader.readline()
                 headers = await reader.readuntil(b"\r\n\r\n")
-        except (OSError, EOFError):
+        except OSError, EOFError:
             return HttpResponse(b"The controller does not respond.\n", 502)
         undo.pop_all()
 

@@ -171,7 +171,9 @@ class Replay:
             return outputs
         pairs = zip(outputs, list_output_shapes(self._reference), strict=True)
         return [
-            tensor[np.ix_(*map(_find_nearest, tensor.shape, shape))] if tensor.ndim else tensor
+            tensor[np.ix_(*map(_find_nearest, tensor.shape, shape, strict=False))]
+            if tensor.ndim
+            else tensor
             for tensor, shape in pairs
         ]
 
@@ -186,7 +188,7 @@ def has_other_resolution(one: Manifest, other: Manifest) -> bool:
     shapes, others = list_output_shapes(one), list_output_shapes(other)
     if one.images is None or other.images is None or shapes == others:
         return False
-    return len(shapes) == len(others) and all(map(_is_same_grid, shapes, others))
+    return len(shapes) == len(others) and all(map(_is_same_grid, shapes, others, strict=True))
 
 
 def _is_same_grid(shape: tuple[int, ...], other: tuple[int, ...]) -> bool:

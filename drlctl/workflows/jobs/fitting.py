@@ -241,7 +241,7 @@ def _run_on_machines(
 def _tell_if_unfinished(ledger: FitLedger, on_unfinished: OnUnfinished) -> Iterator[None]:
     try:
         yield
-    except (InvalidInput, InvalidConfig):
+    except InvalidInput, InvalidConfig:
         raise  # --resume would be refused too
     except BaseException:
         on_unfinished(ledger.run)

@@ -5,7 +5,7 @@ from __future__ import annotations
 import math
 from collections import Counter
 from collections.abc import Generator
-from typing import Literal, TypeVar
+from typing import Literal
 
 import msgspec
 
@@ -23,8 +23,7 @@ Signal = Attempt | Decision | Literal["inspected", "credit", "timer", "backup"]
 
 It is an attempt that has ended, a client's decision, or one of the named events.
 """
-T = TypeVar("T")
-Flow = Generator[None, Signal, T]
+type Flow[T] = Generator[None, Signal, T]
 """A part of a request's flow. It waits for a `Signal` at each `yield`, and returns a `T`."""
 ON_DEVICE = ("queued", "computing")
 """The states of an attempt while the device works on it."""

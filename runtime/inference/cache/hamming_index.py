@@ -7,18 +7,15 @@ a fraction of a millisecond. Unlike hash tables, it needs no tuning for differen
 from __future__ import annotations
 
 from collections.abc import Hashable
-from typing import Generic, TypeVar
 
 import numpy as np
 
 from drlctl.runtime.errors import InvalidInput
 
-K = TypeVar("K", bound=Hashable)
-
 _LEAST_CAPACITY = 16
 
 
-class HammingIndex(Generic[K]):
+class HammingIndex[K: Hashable]:
     """Sketches of equal length by key.
 
     The capacity is at most four times the number of sketches, or 16.

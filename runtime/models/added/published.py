@@ -17,7 +17,7 @@ import math
 import re
 from collections.abc import Collection, Mapping
 from pathlib import Path
-from typing import Annotated, Any, NamedTuple, TypeVar
+from typing import Annotated, Any, NamedTuple
 
 import msgspec
 from msgspec import Meta, Struct
@@ -40,7 +40,6 @@ TOKENIZER_CONFIG = "tokenizer_config.json"
 SENTENCE_CONFIGS = ("sentence_bert_config.json", "config_sentence_transformers.json")
 METADATA = "metadata of Ultralytics"
 
-T = TypeVar("T")
 Side = Annotated[int, Meta(gt=0, le=2**14)]
 # msgspec 0.23 crashes on Side | tuple[Side, Side] | Struct.
 Pair = Annotated[tuple[Side, ...], Meta(min_length=2, max_length=2)]
@@ -109,7 +108,7 @@ def _drop_nulls(content: dict[str, Any]) -> dict[str, Any]:
     return {key: value for key, value in content.items() if value is not None}
 
 
-def _parse(path: Path, kind: type[T]) -> T:
+def _parse[T](path: Path, kind: type[T]) -> T:
     """The content of a JSON file.
 
     Python's parser is needed, because transformers writes `Infinity`.
@@ -122,7 +121,7 @@ def _parse(path: Path, kind: type[T]) -> T:
     return _convert(content, kind, path)
 
 
-def _convert(content: object, kind: type[T], place: object) -> T:
+def _convert[T](content: object, kind: type[T], place: object) -> T:
     try:
         return msgspec.convert(content, kind, str_keys=True)
     except msgspec.ValidationError as exc:
@@ -512,7 +511,7 @@ def read_text_settings(folder: Path, tokenizer: bytes) -> TextInput:
     return _convert(values, TextInput, folder / TOKENIZER_CONFIG)
 
 
-def _read_merged(folder: Path, names: Collection[str], kind: type[T]) -> T:
+def _read_merged[T](folder: Path, names: Collection[str], kind: type[T]) -> T:
     content: dict[str, Any] = {}
     for path in filter(Path.is_file, map(folder.joinpath, names)):
         content |= _read(path)
@@ -588,7 +587,7 @@ def _find_imagenet_names(config: _Timm) -> tuple[str, ...] | None:
         return None
     try:
         from timm.data import ImageNetInfo, infer_imagenet_subset
-    except (ImportError, RuntimeError):  # RuntimeError: torchvision does not fit torch
+    except ImportError, RuntimeError:  # RuntimeError: torchvision does not fit torch
         return None
     subset = infer_imagenet_subset({"num_classes": config.num_classes})
     if subset:
@@ -661,7 +660,7 @@ def _read_ultralytics(metadata: Mapping[str, str]) -> list[Source]:
     if not select_metadata(metadata):
         return []
 
-    def read_entry(key: str, kind: type[T], default: str = "") -> T:
+    def read_entry[T](key: str, kind: type[T], default: str = "") -> T:
         place = f"{key!r} in the metadata of the ONNX file"
         try:
             return _convert(ast.literal_eval(metadata.get(key, default)), kind, place)

@@ -17,7 +17,7 @@ import zipfile
 import zlib
 from collections.abc import Collection, Mapping, Sequence
 from pathlib import Path
-from typing import NamedTuple, TypeVar
+from typing import NamedTuple
 
 import numpy as np
 from numpy.lib.npyio import NpzFile
@@ -26,8 +26,6 @@ from drlctl.runtime.artifacts.tensor_types import TEXT, TensorType, to_message
 from drlctl.runtime.errors import InvalidDataset
 from drlctl.runtime.models.datasets.tabular import Features, read_features, read_labels
 from drlctl.runtime.storage.tables import is_table_file
-
-T = TypeVar("T")
 
 LABELS = "labels"
 CLASSES = "classes"
@@ -94,7 +92,7 @@ def read_arrays(path: Path, names: Collection[str] = ()) -> Arrays:
     )
 
 
-def order_inputs(inputs: Mapping[str, T], names: Sequence[str], source: object) -> list[T]:
+def order_inputs[T](inputs: Mapping[str, T], names: Sequence[str], source: object) -> list[T]:
     """The arrays, or their specifications, for the inputs `names` of a network.
 
     A single array fits a single input, whatever its name is.
@@ -122,7 +120,7 @@ def split_by_example(
         arrays = order_inputs(found.inputs, names, source)
     else:
         keys = order_inputs({key: key for key in found.inputs}, names, source)
-        arrays = list(map(found.features.read_for, keys, types))
+        arrays = list(map(found.features.read_for, keys, types, strict=True))
 
     # The network's only input is a row of numbers of any length, and the file has one such row
     # without labels.

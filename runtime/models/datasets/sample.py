@@ -16,7 +16,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from pathlib import Path
-from typing import TYPE_CHECKING, TypeVar
+from typing import TYPE_CHECKING
 
 import numpy as np
 from msgspec.structs import replace
@@ -55,7 +55,6 @@ if TYPE_CHECKING:
     from drlctl.runtime.models.datasets.folder import Images
     from drlctl.runtime.models.spec.zoo import ModelSpec
 
-T = TypeVar("T")
 
 SIZES = {"train": 100, "validation": 200, "test": 300}
 """The maximum number of examples in each part, if no network is trained.
@@ -287,7 +286,7 @@ def _sample_arrays(
     }
 
 
-def _choose(
+def _choose[T](
     parts: dict[str, list[T]], sizes: dict[str, int], rng: np.random.Generator
 ) -> dict[str, list[T]]:
     """At most `sizes` examples of each part.
@@ -307,7 +306,7 @@ def _choose(
     )
 
 
-def _divide(
+def _divide[T](
     examples: list[T], sizes: dict[str, int], rng: np.random.Generator
 ) -> dict[str, list[T]]:
     """Divide examples in the proportions of `sizes`.
@@ -326,7 +325,7 @@ def _divide(
     }
 
 
-def _shuffle(examples: list[T], rng: np.random.Generator) -> list[T]:
+def _shuffle[T](examples: list[T], rng: np.random.Generator) -> list[T]:
     return [examples[index] for index in rng.permutation(len(examples))]
 
 

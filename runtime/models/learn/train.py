@@ -16,7 +16,7 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import contextmanager
 from functools import partial
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import TYPE_CHECKING, Any
 
 import torch
 from torch import nn
@@ -30,7 +30,6 @@ from drlctl.runtime.models.networks.pixels import WHITE
 if TYPE_CHECKING:
     from drlctl.runtime.models.spec.zoo import FitSpec
 
-T = TypeVar("T")
 
 Progress = Callable[[float], None]
 Distortion = Callable[[torch.Tensor], torch.Tensor]
@@ -188,7 +187,7 @@ def use_one_thread() -> Iterator[None]:
         torch.set_num_threads(before)
 
 
-def _prefetch(
+def _prefetch[T](
     prepare: Callable[[torch.Tensor], T], jobs: Iterable[tuple[torch.Tensor, torch.Tensor]]
 ) -> Iterator[tuple[torch.Tensor, T]]:
     """Yield (key, prepared batch) for each (key, batch).

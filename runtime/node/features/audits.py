@@ -407,7 +407,7 @@ def _summarise(request: DeviceRequest, outputs: Payload) -> _Summary | None:
             row = request.request_id % batch[0]
             tensors = [tensor[[row]] if tensor.shape[:1] == batch else tensor for tensor in tensors]
         prediction = kind.summarise(tensors)
-    except (InvalidInput, MalformedMessage):
+    except InvalidInput, MalformedMessage:
         return None
 
     if manifest.prediction_type == BOXES:

@@ -213,7 +213,11 @@ def summarise_outcome(request_id: int, outcome: Outcome, *, is_decided_once: boo
     parts = outcome.breakdown
     # Video codecs have threads of their own, so they occupy no worker.
     is_video = outcome.decision is not None and is_for_video(outcome.decision.codec)
-    busy_s = parts.compute_s if is_video else map(operator.add, parts.compute_s, parts.codec_s)
+    busy_s = (
+        parts.compute_s
+        if is_video
+        else map(operator.add, parts.compute_s, parts.codec_s, strict=True)
+    )
     values = (
         outcome.latency_s,
         outcome.deadline_s,

@@ -140,7 +140,7 @@ class ComputeWorker:
         if is_parallel:
             read = self._decoders.map(self._read, rows, tensors)
         else:
-            read = map(self._read, rows, tensors)
+            read = map(self._read, rows, tensors, strict=True)
         # For each row: its input tensors, and the Timing of decoding its image file.
         inputs, decodings = zip(*read, strict=True)
         read_at_s = time.perf_counter()
@@ -161,7 +161,7 @@ class ComputeWorker:
             else pack(tensors, row.codec)
             for row, tensors in zip(rows, outputs, strict=True)
         ]
-        codecs_s = list(map(_sum_codec_s, rows, unpacked, payloads))
+        codecs_s = list(map(_sum_codec_s, rows, unpacked, payloads, strict=True))
         decoding_s = min(sum(decoding.took_s for decoding in decodings), read_at_s - started_at_s)
         codec_s = sum(codecs_s) + decoding_s
         overran = False
@@ -169,7 +169,9 @@ class ComputeWorker:
         # An emulated tier multiplies reference times and shortest codec times, so that it does not
         # multiply the noise of the host.
         if first.slowdown > 1:
-            least_s = sum(map(self._find_least_codec_s, rows, outputs, payloads, codecs_s))
+            least_s = sum(
+                map(self._find_least_codec_s, rows, outputs, payloads, codecs_s, strict=True)
+            )
             least_s += sum(decoding.reference_s for decoding in decodings)
             codec_s = max(codec_s, first.slowdown * least_s)
             emulated_s = first.slowdown * (reference_s + least_s)

@@ -537,7 +537,7 @@ class WorkerSupervisor:
             message = channel.receive()
         except BlockingIOError:
             return
-        except (ConnectionError, DecodeError, ValueError, MalformedMessage):
+        except ConnectionError, DecodeError, ValueError, MalformedMessage:
             self._replace([])
             return
 

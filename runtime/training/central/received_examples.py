@@ -120,7 +120,7 @@ class ReceivedExamples:
                 chunk = Examples(images=tensors["images"], labels=tensors["labels"])
                 total = int(tensors["total"])
                 self._check(chunk, self.count_held(client).num, total)
-            except (SafetensorError, KeyError, TypeError, InvalidTensor):
+            except SafetensorError, KeyError, TypeError, InvalidTensor:
                 return
             self._chunks.setdefault(client, []).append(chunk)
             self._totals[client] = total

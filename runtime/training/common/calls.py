@@ -17,7 +17,7 @@ import secrets
 from collections import Counter, deque
 from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping
 from dataclasses import dataclass, field
-from typing import Any, NamedTuple, TypeVar, cast
+from typing import Any, NamedTuple, cast
 
 from msgspec.structs import replace
 
@@ -52,8 +52,6 @@ A copy of an earlier one is still recognised, unless its caller has restarted si
 SILENT = "it has sent no update in time"
 """The error of a call that times out."""
 STALLED = "it hangs, or is far slower than usual"
-
-T = TypeVar("T")
 
 
 class Parcel(NamedTuple):
@@ -180,7 +178,7 @@ class JobNode(Coroutines):
         if member.awaited and not self.has_stalled(join.client):
             self.progress += 1
 
-    async def compute(self, task: Computation[T]) -> T:
+    async def compute[T](self, task: Computation[T]) -> T:
         """Run a task in the training thread.
 
         Raises RoundFailed with its error. Cancelling the caller stops its local steps.
@@ -200,7 +198,7 @@ class JobNode(Coroutines):
 
     # ------------------------------------------------------------ the caller
 
-    async def call(
+    async def call[T](
         self,
         name: str,
         compose: Callable[[], Parcel],

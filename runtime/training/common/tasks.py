@@ -11,7 +11,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from pathlib import Path
-from typing import TYPE_CHECKING, Generic, NamedTuple, TypeVar
+from typing import TYPE_CHECKING, NamedTuple
 
 import msgspec
 import numpy as np
@@ -50,10 +50,7 @@ class Hardware(NamedTuple):
 ONE_CORE = Hardware()
 
 
-Done = TypeVar("Done")
-
-
-class Computation(TrainingTask, Generic[Done], frozen=True):
+class Computation[Done](TrainingTask, frozen=True):
     """A task that a method of the node's trainer performs, with the type of its result."""
 
 

@@ -27,7 +27,7 @@ def pack_attributes(strategy: object) -> dict[str, np.ndarray]:
     for name, value in getattr(strategy, "__dict__", {}).items():
         try:
             saved[name] = _pack(value, arrays)
-        except (TypeError, RecursionError):
+        except TypeError, RecursionError:
             unsaved.append(name)
 
     index = json.dumps({"saved": saved, "unsaved": unsaved})

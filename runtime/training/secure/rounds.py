@@ -13,7 +13,6 @@ Source: Bonawitz et al., CCS 2017, figure 4.
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping
-from typing import TypeVar
 
 from msgspec.structs import replace
 
@@ -34,8 +33,6 @@ from drlctl.runtime.training.federated.rounds import FederatedRound
 from drlctl.runtime.training.federated.tasks import Aggregated
 from drlctl.runtime.training.secure.masking.key_agreement import is_usable_key
 from drlctl.runtime.training.secure.tasks import AnswerMasking, Unmask
-
-T = TypeVar("T")
 
 
 def accept_masking(node: JobNode) -> None:
@@ -154,7 +151,7 @@ class SecureRound(FederatedRound):
         )
         return replace(await node.compute(task), masking=cost)
 
-    async def _ask(
+    async def _ask[T](
         self, calls: Mapping[str, object], kind: type[T], is_valid: Callable[[str, T], bool]
     ) -> dict[str, T]:
         """One step of the protocol: the valid replies that come in time.

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import Protocol, TypeVar
+from typing import Protocol
 
 import msgspec
 import numpy as np
@@ -12,8 +12,6 @@ from drlctl.runtime.messages import TensorSpec
 from drlctl.runtime.transport.codecs.raw import AsIs, Frame, Parameters, TensorHeader, write_raw
 
 AS_IS = TensorHeader(parameters=AsIs())
-
-_P = TypeVar("_P", bound=Parameters)
 
 
 class EncodedTensor(msgspec.Struct, frozen=True, kw_only=True):
@@ -59,7 +57,7 @@ def encode_as_is(tensor: np.ndarray) -> EncodedTensor:
     return EncodedTensor(header=AS_IS, frame=write_raw(np.asarray(tensor, order="C")))
 
 
-def get_parameters(header: TensorHeader, kind: type[_P]) -> _P:
+def get_parameters[P: Parameters](header: TensorHeader, kind: type[P]) -> P:
     """The parameters of an uncompressed frame.
 
     Raises MalformedMessage if they are those of another codec.

@@ -7,7 +7,7 @@ because half of the activations after a ReLU are zeros. It also takes time.
 
 from __future__ import annotations
 
-import sys
+from compression import zstd
 from typing import Protocol
 
 import lz4.block
@@ -19,10 +19,6 @@ from drlctl.runtime.messages import TensorSpec
 from drlctl.runtime.transport.codecs.interface import Codec, EncodedTensor
 from drlctl.runtime.transport.codecs.raw import Frame, TensorHeader
 
-if sys.version_info >= (3, 14):
-    from compression import zstd
-else:
-    from backports import zstd
 ZSTD_LEVEL = 1
 """The fastest of the regular levels.
 

@@ -7,7 +7,6 @@ from __future__ import annotations
 
 import time
 from collections.abc import Sequence
-from itertools import starmap
 from operator import attrgetter
 
 import msgspec
@@ -107,7 +106,7 @@ def unpack(payload: Payload) -> Unpacked:
     """
     started_s = time.perf_counter()
     if payload.codec == IDENTITY:
-        tensors = list(starmap(read_raw, zip(payload.frames, payload.specs, strict=True)))
+        tensors = list(map(read_raw, payload.frames, payload.specs, strict=True))
     else:
         decode = find_codec(payload.codec).decode
         tensors = [

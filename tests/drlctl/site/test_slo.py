@@ -28,7 +28,7 @@ def run(*arguments: str) -> str:
 def times_out(client: Client, deadline_s: float | None = None) -> bool:
     try:
         client.infer(SEVEN, deadline_s=deadline_s)
-    except (DeadlineMissed, Overloaded):
+    except DeadlineMissed, Overloaded:
         return True
     return False
 

@@ -90,7 +90,7 @@ def test_no_message_makes_a_machine_raise(seed: int, monkeypatch: pytest.MonkeyP
             try:
                 frames = mutated([bytes(frame) for frame in to_frames(*made)], rng)
                 message, payload = unseal(frames)
-            except (MalformedMessage, OverflowError):
+            except MalformedMessage, OverflowError:
                 continue
             source, peer = draw_sender(machine, message, rng)
             reached.add(type(message))

@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import copy
+import copyreg
+import itertools
 
 import msgspec
 import pytest
@@ -43,6 +45,13 @@ def test_no_request_fails_when_the_edge_goes(how: str) -> None:
         assert network.results(EDGE) > 0 < network.results(OTHER)
         assert network.processes[DEVICE].machine.node.counters["edge_changes"] == 1
         assert network.processes[EDGE].alive == (how in ("move", "cut"))
+
+
+@pytest.fixture(autouse=True)
+def copyable_counters(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Lets the tests question a copy of a node. Both go on with numbers that are still unused."""
+    count = itertools.count
+    monkeypatch.setitem(copyreg.dispatch_table, count, lambda old: (count, (next(old),)))
 
 
 def test_an_only_edge_is_rarely_asked_but_counts_the_device_and_loses_its_trust_at_once() -> None:

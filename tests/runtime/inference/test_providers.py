@@ -6,21 +6,17 @@ import logging
 from pathlib import Path
 
 import numpy as np
-import onnxruntime as ort
 import pytest
 
 from drlctl.envs.scenario import load_scenario
 from drlctl.runtime.core.topology import TierConfig
 from drlctl.runtime.errors import InvalidConfig
+from drlctl.runtime.inference.accelerators import has_provider
 from drlctl.runtime.inference.engine import Engine
 from drlctl.runtime.inference.providers import PROVIDERS, append_fallbacks
 
 IMAGE = np.zeros((1, 1, 64, 64), dtype=np.uint8)
-ABSENT = [
-    name
-    for name, provider in PROVIDERS.items()
-    if provider.full_name not in ort.get_available_providers()
-]
+ABSENT = [name for name in PROVIDERS if not has_provider(name)]
 
 
 def test_the_cpu_is_the_last() -> None:

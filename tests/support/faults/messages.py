@@ -92,7 +92,7 @@ def random_message(kind: type[Any], rng: random.Random) -> tuple[Message, list[n
     """A message of this type and its tensors; None if its values contradict each other."""
     try:
         message = _value(_type_info(kind), "", rng)
-    except (ValueError, DrlctlError):
+    except ValueError, DrlctlError:
         return None
 
     tensors = (

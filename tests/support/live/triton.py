@@ -10,8 +10,6 @@ import os
 import shutil
 import signal
 import subprocess
-import sys
-import sysconfig
 import tempfile
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import closing, contextmanager, suppress
@@ -82,12 +80,10 @@ def start_server(folder: Path, port: int) -> subprocess.Popen[bytes]:
         "--allow-metrics=false",
     ]
     environment = {
-        # Triton takes the library of the first python3.
-        "PATH": f"{Path(sys.executable).parent}:{os.defpath}",
+        # Triton takes the library of the first python3, and runs only with the system's older one.
+        "PATH": os.defpath,
         "PYTHONPATH": str(PACKAGES),
-        "LD_LIBRARY_PATH": (
-            f"{sysconfig.get_config_var('LIBDIR')}:{PACKAGES / 'nvidia_pytriton.libs'}"
-        ),
+        "LD_LIBRARY_PATH": str(PACKAGES / "nvidia_pytriton.libs"),
     }
     with (folder / "log").open("wb") as log:
         return subprocess.Popen(

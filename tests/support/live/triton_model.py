@@ -1,6 +1,6 @@
 """The model.py with which Triton's Python backend runs the model.onnx beside it.
 
-Only Triton imports it.
+Only Triton imports it, with its own Python 3.11 or 3.12.
 """
 
 from __future__ import annotations
@@ -33,6 +33,5 @@ class TritonPythonModel:
                 inputs[name] = values.copy()
                 inputs[name].flat = [text.decode() for text in values.flat]
         names = [output.name for output in self._session.get_outputs()]
-        return triton.InferenceResponse(
-            list(map(triton.Tensor, names, self._session.run(names, inputs)))
-        )
+        outputs = zip(names, self._session.run(names, inputs), strict=True)
+        return triton.InferenceResponse([triton.Tensor(*output) for output in outputs])

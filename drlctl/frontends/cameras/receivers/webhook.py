@@ -39,7 +39,7 @@ class Webhook:
             was_open = self._connection.sock is not None
             try:
                 status = self._post(line.text)
-            except (ConnectionError, ssl.SSLEOFError):
+            except ConnectionError, ssl.SSLEOFError:
                 if not was_open:
                     raise
                 status = self._post(line.text)  # servers close connections that are idle

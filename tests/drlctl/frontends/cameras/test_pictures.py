@@ -80,7 +80,7 @@ def test_ffmpeg_shows_a_copy_with_the_times_and_colours_of_its_source(
     pytest.importorskip("av", reason="needs the extra `video`")
     times_s = [0, 0.04, 0.08, 0.5, 0.52, 3]
     sizes = [(319, 239)] * 3 + [(640, 480)] * 3
-    answers = play(*map(answer, times_s, sizes), answer(4))
+    answers = play(*map(answer, times_s, sizes, strict=False), answer(4))
     copy = tmp_path / name
     with closing(write_copy(answers, copy)) as written:
         assert len(list(itertools.islice(written, 6))) == 6

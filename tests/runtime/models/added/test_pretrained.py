@@ -49,8 +49,6 @@ def test_int8_is_within_one_point_of_fp32(tmp_path: Path) -> None:
     with tarfile.open(
         Path(os.environ["DRLCTL_DATA"]) / "images" / "grocery" / "grocery.tar"
     ) as archive:
-        # Debian 12's Python 3.11.2 has no filters.
-        archive.extraction_filter = getattr(tarfile, "data_filter", None)
         archive.extractall(tmp_path / "grocery")
     spec = add_spec(
         f"{__name__}:lite0",

@@ -28,7 +28,9 @@ def make_model(opset: int = 17, num_columns: int = 200) -> onnx.ModelProto:
         "unread": rng.random(1000, np.float32),
         "indices": np.arange(200) % num_columns,
     }
-    model.graph.initializer.extend(map(numpy_helper.from_array, weights.values(), weights))
+    model.graph.initializer.extend(
+        map(numpy_helper.from_array, weights.values(), weights, strict=True)
+    )
     model.metadata_props.add(key="maker", value="us")
     return model
 

@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-from typing import TypeVar
-
 import msgspec
 import numpy as np
 import pytest
@@ -40,7 +38,6 @@ JOB = FitJob(
     secure_aggregation=True,
 )
 NAMES = ("a", "b", "c", "d")
-Reply = TypeVar("Reply", MaskKeys, KeyShares, Revealed)
 
 
 def trainer(job: FitJob, name: str, client: int) -> Trainer:
@@ -65,7 +62,7 @@ def place(number: int) -> Masking:
     )
 
 
-def answer(
+def answer[Reply: (MaskKeys, KeyShares, Revealed)](
     client: MaskingTrainer, message: Masking | KeyBook | Survivors, kind: type[Reply]
 ) -> Reply:
     """The client's next message."""
