@@ -46,6 +46,7 @@ if TYPE_CHECKING:
     from drlctl.envs.cost.model import CostModel
     from drlctl.envs.cost.predictor import Predictor
     from drlctl.envs.features.encoder import Encoder
+    from drlctl.envs.features.view import AllFeatures
     from drlctl.envs.scenario import Scenario, load_scenario
     from drlctl.frontends.cameras.iterator import InferredFrame, infer_video
     from drlctl.runtime.errors import DrlctlError, InvalidInput, PeerLost
@@ -63,7 +64,7 @@ __all__ = [
     "Client", "AsyncClient", "InferenceResponse", "RequestFailed", "DeadlineMissed", "Overloaded",
     "infer_video", "InferredFrame",
     "Policy", "Observation", "Decision", "Outcome", "NoDecision",
-    "CostModel", "Predictor", "Encoder",
+    "CostModel", "Predictor", "Encoder", "AllFeatures",
     "DrlctlError", "InvalidInput", "PeerLost",
 ]  # fmt: skip
 
@@ -84,6 +85,7 @@ _MODULES = {
     "drlctl.envs.cost.model": ("CostModel",),
     "drlctl.envs.cost.predictor": ("Predictor",),
     "drlctl.envs.features.encoder": ("Encoder",),
+    "drlctl.envs.features.view": ("AllFeatures",),
     "drlctl.workflows.environments": ("make_live_devices", "make_pettingzoo", "make_sb3_vec"),
     "drlctl.workflows.tasks": ("score_task",),
     "drlctl.envs.scenario": ("Scenario", "load_scenario"),

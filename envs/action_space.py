@@ -19,8 +19,7 @@ import numpy.typing as npt
 from gymnasium import spaces
 
 from drlctl.envs.cost.model import CostModel
-from drlctl.envs.features.encoder import list_feature_names
-from drlctl.envs.features.view import ViewChoice
+from drlctl.envs.features.view import ViewChoice, list_viewed_features
 from drlctl.envs.wrapper_record import WrapperRecord
 from drlctl.runtime.errors import InvalidDecision
 
@@ -56,7 +55,7 @@ def make_action_space(cost_model: CostModel, view: ViewChoice) -> spaces.Space[A
     if cost_model.job is not None:
         space = DecisionAndTauSpace([cost_model.num_decisions, len(cost_model.job.taus)])
     vars(space)["meaning"] = (cost_model.decisions, cost_model.job, view)
-    vars(space)["feature_names"] = msgspec.to_builtins(list_feature_names(cost_model))
+    vars(space)["feature_names"] = msgspec.to_builtins(list_viewed_features(cost_model, view))
     vars(space)["wrappers"] = WrapperRecord()
     return space
 

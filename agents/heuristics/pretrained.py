@@ -12,13 +12,10 @@ from __future__ import annotations
 from functools import cache
 from pathlib import Path
 
-import msgspec
 from msgspec.structs import replace
-from safetensors import safe_open
-from safetensors.numpy import load_file, save_file
 
 from drlctl.agents.learned.bundle import Bundle, BundleManifest, Provenance
-from drlctl.agents.learned.network import Float32, NetworkShape, Weights
+from drlctl.agents.learned.network import Weights
 from drlctl.agents.learned.policy import BundlePolicy
 from drlctl.agents.learned.weight_files import read_weights
 from drlctl.envs.cost.action_set import hash_decisions

@@ -29,11 +29,17 @@ MAX_OVERHEAD_STEPS = 10_000.0
 """The largest overhead in the network's training. More counts as this much."""
 
 
-def encode_taus(overhead_steps: NDArray[np.float64], taus: Sequence[int]) -> tuple[Float32, Float32]:
+def encode_taus(
+    overhead_steps: NDArray[np.float64], taus: Sequence[int]
+) -> tuple[Float32, Float32]:
     """The TAU_FEATURES of N jobs: the state [N, 1], and the candidates [N, taus, 3]."""
     overhead = np.minimum(overhead_steps, MAX_OVERHEAD_STEPS)[:, None]
     steps = np.broadcast_to(np.array(taus, np.float64), (len(overhead), len(taus)))
-    candidates = [overhead / (overhead + steps), np.log(steps) / 4, np.log1p(steps / (1 + overhead))]
+    candidates = [
+        overhead / (overhead + steps),
+        np.log(steps) / 4,
+        np.log1p(steps / (1 + overhead)),
+    ]
     return (np.log1p(overhead) / 4).astype(np.float32), np.stack(candidates, -1, dtype=np.float32)
 
 

@@ -74,6 +74,7 @@ from drlctl.envs.features.encoder import (
     list_state_fields,
 )
 from drlctl.envs.features.job import TAU_FIELDS
+from drlctl.envs.features.view import AllFeatures
 from drlctl.envs.objective import price_miss
 from drlctl.envs.scenario import Scenario
 from drlctl.envs.simulation.compiled.simulator import POOL_SIZE
@@ -318,6 +319,7 @@ def _make_vector_env(
         decisions=decisions,
         shaping=request.config.shaping,
         looks_ahead=True,
+        view=AllFeatures,
         autoreset_mode="SameStep",
         # Drawing more would outlast a short training.
         pool_size=min(POOL_SIZE, request.timesteps // (4 * scenario.workload.num_requests)),
@@ -360,6 +362,7 @@ def _make_tau_env(
         num_runs,
         decisions=held_out.cost_model.decisions,
         shaping=False,
+        view=AllFeatures,
         autoreset_mode="SameStep",
         pool_size=1,
         varied_share=TAU_VARIED_SHARE,

@@ -23,7 +23,7 @@ from drlctl.agents.wrappers.replay import stack_rows, take_row
 from drlctl.envs.cost.model import CostModel
 from drlctl.envs.features.encoder import Features, list_feature_names
 from drlctl.envs.features.names import NUMBERED, FeatureNames
-from drlctl.envs.features.view import StoredView
+from drlctl.envs.features.view import make_view
 from drlctl.envs.wrapper_record import WrapperRecord
 from drlctl.runtime.errors import InvalidInput
 from drlctl.runtime.storage.newer_data import describe_newer_file
@@ -109,7 +109,7 @@ class AgentPolicy(FunctionPolicy):
             raise InvalidInput(describe_newer_file("the agent", f"it has the feature {missing[0]}"))
 
         _, _, choice = network.action_space.meaning
-        self._view = view = StoredView(self._candidates, choice, features)
+        self._view = view = make_view(self._candidates, choice, features)
         self._network = network
         self._states: dict[Asker, Any] = {}
         """The hidden state and the cell state of a recurrent network, [2, layers, size]."""
@@ -133,7 +133,7 @@ class AgentPolicy(FunctionPolicy):
                 f"the agent was trained on observations in {_abbreviate(trained)}, but its view"
                 f" gives {_abbreviate(self._view.space)}; {USE_A_FUNCTION}"
             )
-        if _seems_normalised(data, getattr(view.inner, "exact_space", trained)):
+        if _seems_normalised(data, getattr(view, "exact_space", trained)):
             raise InvalidInput(
                 "the agent was trained behind VecNormalize or another wrapper that changes"
                 f" observations; {USE_A_FUNCTION}"

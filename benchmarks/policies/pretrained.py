@@ -2,11 +2,11 @@
 
 The queue price is tuned for each scenario.
 
-    python -m benchmarks.policies.pretrained [--traces FOLDER] [--scenarios 100]
+    python -m benchmarks.policies.pretrained [--traces FOLDER] [--scenarios 200]
         [--fine-tune 100000] [--ray ADDRESS]
 
-Tuning and comparison use different episodes. The reference is the plain queue price, as in
-version 0.3.0. Ray's workers need this repository, and the traces at the same path.
+Tuning and comparison use different episodes. Ray's workers need this repository, and the traces
+at the same path.
 """
 
 from __future__ import annotations
@@ -14,7 +14,9 @@ from __future__ import annotations
 import argparse
 import itertools
 import tempfile
+from collections.abc import Iterator, Sequence
 from pathlib import Path
+from typing import NamedTuple
 
 import numpy as np
 
@@ -26,36 +28,74 @@ from drlctl.agents.learned.policy import BundlePolicy
 from drlctl.agents.policy import BatchPolicy
 from drlctl.agents.training.train import train
 from drlctl.agents.tuning.held_out import HeldOut
-from drlctl.agents.tuning.queue_factors import extend_heuristic, tune_plain_heuristic
+from drlctl.agents.tuning.queue_factors import add_queue_factors
 from drlctl.console.output import note
 from drlctl.envs.cost.model import build_cost_model
 from drlctl.envs.make import load_shipped_profile
+from drlctl.envs.objective import price_miss
+from drlctl.envs.scenario import Scenario
 from drlctl.envs.simulation.supported import list_event_driven_features
-from drlctl.experiments.pretraining.__main__ import select_judged
-from drlctl.experiments.pretraining.scenarios import BASE_MODELS, draw_scenarios, write_uplinks
+from drlctl.experiments.pretraining.scenarios import (
+    BASE_MODELS,
+    SampledScenario,
+    draw_scenarios,
+    write_uplinks,
+)
 from drlctl.runtime.host.progress import Progress
+from drlctl.runtime.transport.link_rates import TraceRate
 from drlctl.workflows.spread import Part, spread
 
 NUM_EPISODES, NUM_EPISODES_SLOW = 128, 8
 FIRST_EPISODE = 5000
+SCREENED_STEPS, SCREENED_STEPS_SLOW = 4000, 300
+"""The requests on which `select_judged` judges, in the compiled and the event-driven simulator."""
+NUM_WORST = 5
+PRETRAINED, TUNED, UNTUNED = "pretrained", "`queue-price-tuned`", "`queue-price`"
+
+
+class Judged(NamedTuple):
+    """A scenario, the seed from which it was drawn, and the steps of its fine-tuning."""
+
+    drawn: SampledScenario
+    seed: int
+    fine_tuning_steps: int
+
+
+def select_judged(
+    first_seed: int, measured: TraceRate | None
+) -> Iterator[tuple[SampledScenario, int]]:
+    """The scenarios in which the queue price costs less than missing half of the requests.
+
+    In the others, no policy could be much worse than it.
+    """
+    profiles = list(map(load_shipped_profile, BASE_MODELS))
+    last = None
+    for seed in itertools.count(first_seed):
+        drawn = next(draw_scenarios(profiles, seed, measured))
+        if drawn == last:  # the seed before had no scenario of its own
+            continue
+        scenario = drawn.scenario
+        last = drawn
+        num_steps = SCREENED_STEPS_SLOW if list_event_driven_features(scenario) else SCREENED_STEPS
+        episodes = HeldOut(*drawn, max(2, num_steps // scenario.num_requests))
+        cost = episodes.evaluate_policy(QueuePrice(episodes.cost_model)).mean()
+        if 0 < cost < 0.5 * price_miss(scenario.objective, scenario.workload.deadline_s):
+            yield drawn, seed
 
 
 def compare(part: Part, progress: Progress) -> dict[str, float]:
-    """Each policy's cost, in percent above that of the tuned plain rule."""
-    (scenario, profile, decisions), fine_tuning_steps = part.argument
+    """Each policy's mean cost per request."""
+    (scenario, profile, decisions), _, fine_tuning_steps = part.argument
     is_slow = bool(list_event_driven_features(scenario))
     num_episodes = scenario.scale_episodes(NUM_EPISODES_SLOW if is_slow else NUM_EPISODES)
     episodes = HeldOut(scenario, profile, decisions, num_episodes, first_seed=FIRST_EPISODE)
     action_set = episodes.cost_model
 
-    plain = tune_plain_heuristic(scenario, profile, decisions)
-    extended = plain if is_slow else extend_heuristic(plain, profile, decisions)
+    tuned = add_queue_factors(scenario, profile, decisions)
     policies: dict[str, BatchPolicy] = {
-        "pretrained": make_pretrained_policy(action_set),
-        "`queue-price-tuned`, with the extended rule": QueuePrice(
-            build_cost_model(profile, extended, decisions)
-        ),
-        "`queue-price`, untuned": QueuePrice(action_set),
+        TUNED: QueuePrice(build_cost_model(profile, tuned, decisions)),
+        PRETRAINED: make_pretrained_policy(action_set),
+        UNTUNED: QueuePrice(action_set),
         "`offload-unless-full`": OffloadUnlessFull(action_set),
     }
     if fine_tuning_steps:
@@ -69,14 +109,24 @@ def compare(part: Part, progress: Progress) -> dict[str, float]:
                 out_dir=Path(folder),
             )
         policies["fine-tuned"] = BundlePolicy(trained.bundle)
+    return {name: float(episodes.evaluate_policy(each).mean()) for name, each in policies.items()}
 
-    reference = episodes.evaluate_policy(
-        QueuePrice(build_cost_model(profile, plain, decisions))
-    ).mean()
-    return {
-        name: 100 * (episodes.evaluate_policy(policy).mean() / reference - 1)
-        for name, policy in policies.items()
+
+def describe(scenario: Scenario) -> str:
+    """The traits of a scenario that may explain a bad result."""
+    topology = scenario.topology
+    traits = {
+        f"{topology.num_devices} devices": topology.num_devices > 1,
+        "soft SLO": scenario.workload.soft_slo,
+        f"miss weight {scenario.objective.miss:.0f}": scenario.objective.miss > 3,
+        "degradation": bool(scenario.lossy.under_pressure),
+        "privacy": scenario.workload.max_similarity < 1,
+        "video": scenario.workload.inputs.video is not None,
+        "heat": topology.device.thermal.throttles or topology.edge.thermal.throttles,
+        "radio wake-up": topology.radio_wake_delay,
+        "event-driven simulator": bool(list_event_driven_features(scenario)),
     }
+    return ", ".join(name for name, holds in traits.items() if holds)
 
 
 def estimate_mean(percents: np.ndarray) -> Margin:
@@ -93,12 +143,12 @@ def main() -> None:
         type=Path,
         help="folder of measured traces, whose uplinks a third of the scenarios replay",
     )
-    parser.add_argument("--scenarios", type=int, default=100)
+    parser.add_argument("--scenarios", type=int, default=200)
     parser.add_argument(
         "--seed",
         type=int,
-        default=50_000,
-        help="of the first scenario; training uses those from 0 and from 1,000,000 on",
+        default=90_000,
+        help="of the first scenario; training uses those from 1,000,000 on",
     )
     parser.add_argument(
         "--fine-tune",
@@ -115,31 +165,45 @@ def main() -> None:
     measured = (
         write_uplinks(given.traces, given.out.resolve() / "uplinks.jsonl") if given.traces else None
     )
-    drawn = select_judged(
-        draw_scenarios(list(map(load_shipped_profile, BASE_MODELS)), given.seed, measured)
-    )
     parts = [
-        Part(f"scenario {number}", (each.drawn, given.fine_tune))
-        for number, each in enumerate(itertools.islice(drawn, given.scenarios))
+        Part(f"scenario {seed}", Judged(drawn, seed, given.fine_tune))
+        for drawn, seed in itertools.islice(select_judged(given.seed, measured), given.scenarios)
     ]
-    results = []
-    for part, percents in spread(compare, parts, ray=given.ray):
-        num_devices = part.argument[0].scenario.topology.num_devices
-        note(
-            f"{part.name}, {num_devices} device(s): {np.round(list(percents.values()), 1).tolist()}"
-        )
-        results.append(percents)
+    judged, results = [], []
+    for part, costs in spread(compare, parts, ray=given.ray):
+        above = [round(100 * (cost / costs[TUNED] - 1), 1) for cost in costs.values()]
+        note(f"{part.name} ({describe(part.argument.drawn.scenario)}): {above[1:]}")
+        judged.append(part.argument)
+        results.append(costs)
+    record(recorder, judged, {name: np.array([each[name] for each in results]) for name in costs})
 
-    rows = {name: np.array([percents[name] for percents in results]) for name in results[0]}
+
+def record(recorder: Recorder, judged: Sequence[Judged], costs: dict[str, np.ndarray]) -> None:
+    """Save a table of all policies, and one of the pretrained policy's worst scenarios."""
+    num_soft = sum(each.drawn.scenario.workload.soft_slo for each in judged)
     table = recorder.start_table(
         "pretrained",
-        "SIMULATED cost above that of the tuned plain heuristic, in percent, with two standard"
-        " errors",
+        f"SIMULATED cost above that of {TUNED} in {len(judged)} scenarios, {num_soft} of them with"
+        " a soft SLO; in percent, with two standard errors",
         {"policy": "", "mean": "+.1f", "median": "+.1f", "worst": "+.0f", "at most 3 % above": ""},
     )
-    for name, row in rows.items():
-        close = Share(int((row <= 3).sum()), len(row))
-        table.add(name, estimate_mean(row), np.median(row), row.max(), close)
+    above_tuned = {name: 100 * (each / costs[TUNED] - 1) for name, each in costs.items()}
+    for name, row in above_tuned.items():
+        if name != TUNED:
+            close = Share(int((row <= 3).sum()), len(row))
+            table.add(name, estimate_mean(row), np.median(row), row.max(), close)
+
+    table = recorder.start_table(
+        "pretrained-worst",
+        f"The {NUM_WORST} of these scenarios in which the pretrained policy is furthest above the"
+        " untuned heuristic, in percent",
+        {"seed": "", "traits": "", f"above {UNTUNED}": "+.0f", f"above {TUNED}": "+.0f"},
+    )
+    above_untuned = 100 * (costs[PRETRAINED] / costs[UNTUNED] - 1)
+    for index in np.argsort(-above_untuned)[:NUM_WORST]:
+        traits = describe(judged[index].drawn.scenario)
+        above = above_untuned[index], above_tuned[PRETRAINED][index]
+        table.add(str(judged[index].seed), traits, *above)
 
 
 if __name__ == "__main__":

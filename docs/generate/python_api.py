@@ -181,6 +181,7 @@ print(drlctl.simulate("calm", First)[0].latency_s)
             drlctl.CostModel,
             drlctl.Predictor,
             drlctl.Encoder,
+            drlctl.AllFeatures,
         ),
     ),
     Section(

@@ -177,9 +177,13 @@ STATE_FIELDS = (
     Field("recent_misses", "share of the last 32 or so requests that have missed", "log", 0, BOUND),
     Field("device_excess", "their compute time on the device / the usual one - 1", "log", 0, BOUND),
     Field("device_noise", "its standard deviation", "log", 0, BOUND),
-    Field("offload_excess", "how much later than estimated their offloads ended / T", "log", 0, BOUND),
+    Field(
+        "offload_excess", "how much later than estimated their offloads ended / T", "log", 0, BOUND
+    ),
     Field("offload_noise", "its standard deviation", "log", 0, BOUND),
-    Field("reserve", "time that the device keeps for a backup / T; 0 if uninsured", "log", 0, BOUND),
+    Field(
+        "reserve", "time that the device keeps for a backup / T; 0 if uninsured", "log", 0, BOUND
+    ),
     Field("log_grace", "ln(1 + time from deadline to timeout / T); 0 if it is hard", "2", 0, BOUND),
 )
 CANDIDATE_FIELDS = (
@@ -560,7 +564,9 @@ class Encoder:
         """Compute the feature `queue_regret`, [K, N], not yet limited to BOUND."""
         price = np.where(unmasked, self._predictor.compute_queue_cost(timeline), _MASKED_COST)
         least = np.minimum.reduce(price)
-        regret: FloatArray = np.sqrt((price - least) * (USUAL_COST / (least + LEAST_RISK * miss_cost)))
+        regret: FloatArray = np.sqrt(
+            (price - least) * (USUAL_COST / (least + LEAST_RISK * miss_cost))
+        )
         return regret
 
     def _summarise(

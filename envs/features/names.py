@@ -86,3 +86,8 @@ NUMBERED = {
     "8+job": FeatureNames(state=_STATE_8 + _JOB_8, candidates=_CANDIDATES_8, taus=_TAUS_8),
 }
 """The features of drlctl 0.3.0 and 0.4.0, whose files have only this number. They never change."""
+
+
+def get_default_features(*, has_job: bool) -> FeatureNames:
+    """The features in the environments' default observation, on whose shapes programs rely."""
+    return NUMBERED["8+job" if has_job else "8"]

@@ -1,7 +1,7 @@
 """Views: the features of an observation that an agent gets.
 
-An agent gets all features by default. It can also get some of them by name, or those that a class
-of your own computes.
+An agent gets the default features, which never change. It can also get all features, some by name,
+or those that a class of your own computes from the default ones and the raw observation.
 
 Such a class gets the cost model, has a Gymnasium `space`, and is called with N observations:
 
@@ -32,7 +32,7 @@ from drlctl.envs.features.encoder import (
     list_state_fields,
 )
 from drlctl.envs.features.field import BOUND, Field
-from drlctl.envs.features.names import FeatureNames
+from drlctl.envs.features.names import FeatureNames, get_default_features
 from drlctl.envs.observation_batch import RawState
 from drlctl.runtime.errors import InvalidInput, describe_unknown_name
 
@@ -51,12 +51,26 @@ class View(Protocol):
         """
 
 
-ViewChoice = Sequence[str] | Callable[[CostModel], View] | None
-"""Names of features, or a class that makes a View; None for all features as a dictionary."""
+MakeView = Callable[[CostModel], View]
+ViewChoice = Sequence[str] | MakeView | None
+"""Names of features, or a class that makes a View; None for the default ones as a dictionary."""
 
 
 class AllFeatures:
-    """All features, as a dictionary."""
+    """The view with all features as a dictionary, as drlctl's own networks see them.
+
+    Later versions may add features to it. A saved agent keeps those of its training.
+
+    Args:
+        cost_model: The action set, which the environment passes.
+
+    Example:
+        >>> import drlctl, gymnasium
+        >>> env = gymnasium.make("drlctl/OffloadSim-v2", scenario="calm", view=drlctl.AllFeatures)
+        >>> env.observation_space["state"].shape
+        (55,)
+        >>> env.close()
+    """
 
     def __init__(self, cost_model: CostModel) -> None:
         self.space = Encoder(cost_model).space
@@ -71,22 +85,21 @@ class FlatFeatures:
 
     Args:
         cost_model: The action set.
-        names: The features to use, by default all.
+        names: The features to use.
 
     Raises:
         InvalidInput: A feature of that name does not exist.
     """
 
-    def __init__(self, cost_model: CostModel, names: Sequence[str] = ()) -> None:
+    def __init__(self, cost_model: CostModel, names: Sequence[str]) -> None:
         state_fields = list_state_fields(cost_model)
         known = tuple(field.name for field in (*state_fields, *CANDIDATE_FIELDS))
         for name in names:
             if name not in known:
                 raise InvalidInput(describe_unknown_name("feature", name, known))
 
-        chosen = names or known
-        self._state = _find_indices(state_fields, chosen)
-        self._candidate = _find_indices(CANDIDATE_FIELDS, chosen)
+        self._state = _find_indices(state_fields, names)
+        self._candidate = _find_indices(CANDIDATE_FIELDS, names)
 
         fields = [state_fields[index] for index in self._state]
         fields += [CANDIDATE_FIELDS[index] for index in self._candidate] * cost_model.num_decisions
@@ -108,22 +121,19 @@ def _find_indices(fields: Sequence[Field], names: Sequence[str]) -> list[int]:
     return [index for index, field in enumerate(fields) if field.name in names]
 
 
-class StoredView:
-    """The view of a stored agent, which sees only the features that existed in its training."""
+class NarrowedView:
+    """A view of only the features `known`. Others were added later, and would change its shapes."""
 
-    def __init__(self, cost_model: CostModel, choice: ViewChoice, trained: FeatureNames) -> None:
+    def __init__(self, cost_model: CostModel, choice: MakeView | None, known: FeatureNames) -> None:
         present = list_feature_names(cost_model)
-        self._columns = trained.locate(present)
-        self._taus = trained.locate(present, of_taus=True).candidates
-        self._is_flat = choice is not None and not callable(choice)
-        if choice is not None and not callable(choice):
-            choice = choice or (*trained.state, *trained.candidates)
-        self.inner = make_view(cost_model, choice)
+        self._columns = known.locate(present)
+        self._taus = known.locate(present, of_taus=True).candidates
+        self._inner = (choice or AllFeatures)(cost_model)
 
-        self.space = self.inner.space
-        if choice is None:
-            whole = Encoder(cost_model).space
-            self.space = spaces.Dict({name: self._narrow(name, whole[name]) for name in whole})
+        self.space = self._inner.space
+        if isinstance(self._inner, AllFeatures):
+            parts = self._inner.space.items()
+            self.space = spaces.Dict({name: self._narrow(name, part) for name, part in parts})
 
     def _narrow(self, name: str, space: spaces.Space[Any]) -> spaces.Space[Any]:
         if not isinstance(space, spaces.Box):  # a mask
@@ -133,21 +143,30 @@ class StoredView:
 
     def __call__(self, raw: RawState, features: Features) -> Any:
         """What the agent sees of N observations, which have all features."""
-        if self._is_flat:  # it selects by name itself
-            return self.inner(raw, features)
-
         known = features._replace(
             state=features.state[:, self._columns.state],
             candidates=features.candidates[:, :, self._columns.candidates],
             taus=None if features.taus is None else features.taus[:, :, self._taus],
         )
-        return self.inner(raw, known)
+        return self._inner(raw, known)
 
 
-def make_view(cost_model: CostModel, choice: ViewChoice) -> View:
-    """The view of this choice. Raises InvalidInput for an unknown feature."""
-    if choice is None:
+def list_viewed_features(cost_model: CostModel, choice: ViewChoice) -> FeatureNames:
+    """The features from which a view of this choice is made."""
+    names_some = isinstance(choice, Sequence) and len(choice) > 0
+    if choice is AllFeatures or names_some:
+        return list_feature_names(cost_model)
+    return get_default_features(has_job=cost_model.job is not None)
+
+
+def make_view(cost_model: CostModel, choice: ViewChoice, known: FeatureNames | None = None) -> View:
+    """The view of this choice. Raises InvalidInput for an unknown feature.
+
+    `known` has the features of a stored agent's training.
+    """
+    known = known or list_viewed_features(cost_model, choice)
+    if isinstance(choice, Sequence):
+        return FlatFeatures(cost_model, choice or (*known.state, *known.candidates))
+    if choice is AllFeatures and known == list_feature_names(cost_model):
         return AllFeatures(cost_model)
-    if callable(choice):
-        return choice(cost_model)
-    return FlatFeatures(cost_model, choice)
+    return NarrowedView(cost_model, choice, known)

@@ -96,8 +96,8 @@ def _resume(improver: Improver, checkpoint: Path, arguments: dict[str, Any]) -> 
     for name, given in arguments.items():
         if saved["arguments"][name] != given:
             raise InvalidInput(
-                f"{checkpoint} is of a training with {name} {saved['arguments'][name]}, got {given};"
-                " give the same, or another --checkpoint"
+                f"{checkpoint} is of a training with {name} {saved['arguments'][name]}, got"
+                f" {given}; give the same, or another --checkpoint"
             )
     improver.load_state_dict(saved["state"])
     return int(saved["num_done"])
@@ -130,7 +130,9 @@ def main() -> None:
         default=Path("runs/pretraining.pt"),
         help="file with the state after each round, from which a training goes on",
     )
-    parser.add_argument("--out", type=Path, default=WEIGHTS.parent, help="folder for the two networks")
+    parser.add_argument(
+        "--out", type=Path, default=WEIGHTS.parent, help="folder for the two networks"
+    )
     given = parser.parse_args()
     logging.basicConfig(level=logging.INFO, format="%(message)s")
 

@@ -200,7 +200,8 @@ def _play_scenario(
 ) -> bytes:
     """A scenario's experiences in the round whose new scenarios begin at `first_seed`.
 
-    They are None if it is not played. Tensors cross as bytes, because torch would otherwise keep a file open for each.
+    They are None if it is not played. Tensors cross as bytes, because torch would otherwise keep a
+    file open for each.
     """
     network, critic = pickle.loads(networks)  # noqa: S301  # from the parent process
     problem = next(draw_scenarios(seed))

@@ -296,7 +296,7 @@ class RoundRecord(msgspec.Struct, frozen=True, kw_only=True):
     It is None without responses.
     """
     used_rounds: float = 1.0
-    """How many of the job's `rounds` it has used up. Only a policy that changes epochs changes it."""
+    """The part of the job's `rounds` that it has used up, if a policy has changed its epochs."""
 
 
 class FitReport(Tagged, kw_only=True):

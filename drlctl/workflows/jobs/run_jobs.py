@@ -167,6 +167,5 @@ def describe_round(job: FitJob, record: RoundRecord) -> str:
     total = "" if is_decided and job.local.epochs else f" of {job.rounds}"
     name = job.model if job.data.is_own else job.name
     return (
-        f"{name}: round {record.round}{total}{tau}, loss"
-        f" {record.loss:.3f}{accuracy}{missing}{air}"
+        f"{name}: round {record.round}{total}{tau}, loss {record.loss:.3f}{accuracy}{missing}{air}"
     )

@@ -67,7 +67,9 @@ def read_site_job(site: Path, model: str) -> SiteJob | None:
     return None
 
 
-def hand_tau_to_policy(site: Path, job: FitJob, given: Sequence[str], *, saves_traffic: bool = False) -> FitJob:
+def hand_tau_to_policy(
+    site: Path, job: FitJob, given: Sequence[str], *, saves_traffic: bool = False
+) -> FitJob:
     """Let the released network decide the job's tau, unless the owner has set the work of a round.
 
     One that was not trained for tau leaves it to the pretrained network, which may add rounds. So

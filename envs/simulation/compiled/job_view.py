@@ -59,7 +59,9 @@ class JobObserver:
         lasted_s = landed_s - before[_LANDED]
         drop = before[_LOSS] - loss
         overhead = np.maximum(lasted_s / self._step_s - before[_TAU], 0.0)
-        self._present[:, envs] = np.stack([number, tau, landed_s, lasted_s, loss, drop, drift, overhead])
+        self._present[:, envs] = np.stack(
+            [number, tau, landed_s, lasted_s, loss, drop, drift, overhead]
+        )
 
     def observe(
         self, now_s: np.ndarray, steps_left: np.ndarray, outstanding_bytes: np.ndarray

@@ -105,7 +105,14 @@ class SimulatedJob:
         last_tau, began_at_s = self._last_round
         self._last_round = tau, now_s
         overhead = count_overhead_steps(last_tau, last_tau * self._job.step_s, now_s - began_at_s)
-        message = Round(round=number, tau=tau, num_rounds=number, loss=loss, drift=drift, overhead_steps=overhead)
+        message = Round(
+            round=number,
+            tau=tau,
+            num_rounds=number,
+            loss=loss,
+            drift=drift,
+            overhead_steps=overhead,
+        )
         self._view.begin(message, now_s)
 
         self._left_s = float(rounds.compute_work_s(_ALONE)[0])

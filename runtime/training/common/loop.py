@@ -25,7 +25,11 @@ from drlctl.runtime.training.common.coroutines import wait_until
 from drlctl.runtime.training.common.tasks import Evaluate, Save
 from drlctl.runtime.training.tau.adaptive import LossSurface
 from drlctl.runtime.training.tau.control import AdaptiveTau, TauState, make_round_report
-from drlctl.runtime.training.tau.flexible_epochs import count_overhead_steps, count_used_rounds, limit_tau
+from drlctl.runtime.training.tau.flexible_epochs import (
+    count_overhead_steps,
+    count_used_rounds,
+    limit_tau,
+)
 from drlctl.runtime.transport.frames import MAX_HEADER_BYTES
 
 UNSAVED_ROUNDS = 2

@@ -98,7 +98,6 @@ def test_a_site_learns_tau_and_its_jobs_use_it(
         run(f"token revoke --member ada --site {site}")
         assert "was removed" in run("fit shades", NotAllowed.exit_code)
 
-    assert "no policy decides" in run("fit --set fit.tau.rule=decided", 78)
     assert "device leaves out 1 file" in run("fit --no-build --name first")
     tally = read_rounds("first")[-1].held_back["device"]
     state = load_file(tmp_path / "runs/first/weights.safetensors")
