@@ -216,14 +216,19 @@ def test_state_fields_by_hand() -> None:
         assert state[STATE[name]] == pytest.approx(value, abs=1e-5), name
 
 
-def test_no_feature_depends_on_the_heuristics_factors_or_on_the_usual_deadline() -> None:
+def test_no_feature_depends_on_the_heuristics_factors() -> None:
+    raw = states(100, seed=5)
+    tuned = Encoder(msgspec.structs.replace(MODEL, queue_factors=(9.0, 0.0, 90.0)))
+    np.testing.assert_equal(tuned.encode(raw), ENCODER.encode(raw))
+
+
+def test_only_the_heuristics_price_depends_on_the_usual_deadline() -> None:
     raw = states(100, seed=5)
     features = ENCODER.encode(raw)
-    other = Encoder(
-        msgspec.structs.replace(MODEL, queue_factors=(9.0, 0.0, 90.0), deadline_s=7.0)
-    ).encode(raw)
+    other = Encoder(msgspec.structs.replace(MODEL, deadline_s=7.0)).encode(raw)
     np.testing.assert_allclose(other.state, features.state, rtol=1e-4, atol=1e-5)
-    np.testing.assert_allclose(other.candidates, features.candidates, rtol=1e-4, atol=1e-5)
+    differs = ~np.isclose(other.candidates, features.candidates, rtol=1e-4, atol=1e-5)
+    assert differs.any(axis=(0, 1)).nonzero()[0].tolist() == [CANDIDATE["queue_regret"]]
 
 
 @pytest.mark.parametrize(

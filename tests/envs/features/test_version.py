@@ -7,9 +7,9 @@ import pytest
 from msgspec.structs import replace
 
 from drlctl.envs.cost.model import CostModel, build_cost_model
-from drlctl.envs.features.encoder import Encoder
+from drlctl.envs.features.encoder import STATE, Encoder
 from drlctl.envs.features.names import NUMBERED
-from drlctl.envs.features.view import StoredView
+from drlctl.envs.features.view import AllFeatures, make_view
 from drlctl.envs.observation_batch import RawState, make_job_column
 from drlctl.runtime.energy.model import RadioPower, RadioStates
 from tests.support.envs.job_views import TRAITS, VIEW
@@ -68,7 +68,30 @@ def test_features_keep_their_values(schema: str) -> None:
     """Saved policies depend on them."""
     cost_model = replace(PLAIN, radio_power=RADIO, job=TRAITS if "job" in schema else None)
     raw = states(cost_model)
-    view = StoredView(cost_model, None, NUMBERED[schema])
+    view = make_view(cost_model, None, NUMBERED[schema])
     features = view(raw, Encoder(cost_model).encode(raw))
     sums = [float(array.ravel() @ spread(array.size, 0)) for array in features.values()]
     assert sums == pytest.approx(RECORDED[schema], rel=1e-5)
+
+
+@pytest.mark.parametrize("schema", RECORDED)
+def test_the_default_observation_is_that_of_0_4_0(schema: str) -> None:
+    """Programs rely on its shapes."""
+    cost_model = replace(PLAIN, job=TRAITS if "job" in schema else None)
+    names, space = NUMBERED[schema], make_view(cost_model, None).space
+    assert space["state"].shape == (len(names.state),)
+    assert space["candidates"].shape == (cost_model.num_decisions, len(names.candidates))
+
+    num_flat = len(names.state) + cost_model.num_decisions * len(names.candidates)
+    assert make_view(cost_model, ()).space.shape == (num_flat,)
+
+
+def test_an_agent_can_ask_for_the_later_features() -> None:
+    raw = states(PLAIN)
+    raw.miss_share = np.linspace(0, 1, NUM_STATES)
+    features = Encoder(PLAIN).encode(raw)
+
+    named = make_view(PLAIN, ("recent_misses",))(raw, features)[:, 0]
+    assert (np.diff(named) > 0).all()
+    seen = make_view(PLAIN, AllFeatures)(raw, features)
+    np.testing.assert_array_equal(seen["state"][:, STATE["recent_misses"]], named)

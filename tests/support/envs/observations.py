@@ -9,6 +9,7 @@ import numpy.typing as npt
 
 from drlctl.envs.observation_batch import JOB_ROWS, RAW_FIELDS, RawState
 from drlctl.runtime.messages import JobView, LinkView, NodeView, Observation, Trends
+from drlctl.runtime.messages.telemetry import RecentOutcomes
 
 _COUNTS = ("num_rounds", "tau", "num_steps")
 
@@ -62,6 +63,8 @@ def to_observation(
             edge_backlog_s=value["mean_edge_backlog_s"],
             neighbours_load=value["mean_neighbours_load"],
         ),
+        grace_s=value["grace_s"],
+        outcomes=RecentOutcomes(*(value[name] for name in RecentOutcomes.__struct_fields__)),
         job=job_view(raw.job, index) if raw.job is not None else None,
     )
 

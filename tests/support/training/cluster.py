@@ -35,6 +35,7 @@ from drlctl.runtime.messages import (
     ModelFacts,
     NetworkSpec,
     Reply,
+    Round,
     TauSpec,
     TensorSpec,
     UpdateHeader,
@@ -166,6 +167,10 @@ class Node(Ports):
         except DrlctlError as exc:
             return TrainingResult(error=str(exc))
 
+    def count_steps(self, order: Round) -> int:
+        """Its local steps in this round."""
+        return self.cluster.job.local.count_steps(order.tau, examples(self.client), order.length)
+
     def _update(self, start: np.ndarray, tau: int, part: int) -> np.ndarray:
         """The update of a part of the data; with a gradient code, the client's combination."""
         given = self.cluster.job
@@ -245,7 +250,8 @@ class Node(Ports):
             return TrainingResult(error="no base")
 
         part = (self.client + order.copy) % self.cluster.job.data.num_clients
-        update = self._update(start, order.tau, part)
+        num_steps = self.count_steps(order)
+        update = self._update(start, num_steps, part)
         self.cluster.updates.append((order.round, self.name, update))
         if self.cluster.job.secure_aggregation:
             written = EncodedUpdate(payload=self.masker.mask(update, order.round, order.sealed))
@@ -259,13 +265,13 @@ class Node(Ports):
             client=self.name,
             round=order.round,
             num_examples=examples(part),
-            num_local_steps=order.tau,
+            num_local_steps=num_steps,
             metrics={"loss": loss},
         )
         return LocalDone(
             contribution=Contribution(header=header, parameters=written.parameters),
             payload=written.payload,
-            compute_s=order.tau * STEP_S,
+            compute_s=num_steps * STEP_S,
             base_digest=self.base_digest,
         )
 
@@ -473,12 +479,15 @@ class Cluster:
                     self._train(node, instruction)  # type: ignore[arg-type]
 
     def _train(self, node: Node, task: TrainingTask) -> None:
-        takes_s = (
-            getattr(task, "order", task).tau * STEP_S
-            if isinstance(task, LocalSteps | GossipSteps)
-            else 1e-3
-        )
-        takes_s = self.evaluation_s if isinstance(task, Evaluate) else takes_s
+        match task:
+            case LocalSteps():
+                takes_s = node.count_steps(task.order) * STEP_S
+            case GossipSteps():
+                takes_s = task.tau * STEP_S
+            case Evaluate():
+                takes_s = self.evaluation_s
+            case _:
+                takes_s = 1e-3
 
         def finish() -> None:
             cancelled = task.number in node.cancelled
@@ -497,3 +506,23 @@ def flat_cluster(given: FitJob) -> Cluster:
     """A cloud, one edge that relays or averages, and the job's devices below it."""
     devices = {f"device-{index}": "edge-0" for index in range(given.data.num_clients)}
     return Cluster(given, {"cloud": "", "edge-0": "cloud", **devices})
+
+
+def decide(cluster: Cluster, taus: dict[int, int]) -> None:
+    """Decide one of device-0's requests with taus[n] during its n-th round."""
+    seen: list[int] = []
+
+    def watch(source: str, target: str, message: Message) -> bool:
+        if isinstance(message, Round) and target == "device-0" and message.round not in seen:
+            seen.append(message.round)
+            if len(seen) in taus:
+                part, tau = cluster.nodes[target].part, taus[len(seen)]
+                cluster.at(
+                    cluster.now_s + STEP_S / 2,
+                    lambda: cluster.perform(
+                        cluster.nodes[target], part.set_tau(tau, cluster.now_s)
+                    ),
+                )
+        return False
+
+    cluster.lose = watch

@@ -22,7 +22,6 @@ from drlctl.runtime.messages import (
     LocalSpec,
     Message,
     PrivacyConfig,
-    Round,
     SetTau,
     TauSpec,
     UpdateHeader,
@@ -40,6 +39,7 @@ from tests.support.training.cluster import (
     SESSION,
     STEP_S,
     Cluster,
+    decide,
     examples,
     flat_cluster,
     job,
@@ -558,26 +558,6 @@ def _update(value: float) -> Update:
 # ---------------------------------------------------------------- tau from outside
 
 DECIDED = TauSpec(rule="decided", tau=2, max_tau=8)
-
-
-def decide(cluster: Cluster, taus: dict[int, int]) -> None:
-    """Decide one of device-0's requests with taus[n] during its n-th round."""
-    seen: list[int] = []
-
-    def watch(source: str, target: str, message: Message) -> bool:
-        if isinstance(message, Round) and target == "device-0" and message.round not in seen:
-            seen.append(message.round)
-            if len(seen) in taus:
-                part, tau = cluster.nodes[target].part, taus[len(seen)]
-                cluster.at(
-                    cluster.now_s + STEP_S / 2,
-                    lambda: cluster.perform(
-                        cluster.nodes[target], part.set_tau(tau, cluster.now_s)
-                    ),
-                )
-        return False
-
-    cluster.lose = watch
 
 
 @pytest.mark.parametrize("architecture", ["federated", "hierarchical"])
