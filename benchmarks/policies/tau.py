@@ -1,6 +1,6 @@
 """Benchmark of the cost that a changing tau saves: in hindsight, by the agent, and by heuristics.
 
-The heuristics are tuned. All is SIMULATED, except with --live.
+The heuristics are tuned, and the pretrained network is not. All is SIMULATED, except with --live.
 
 The scenario rush-hours, with its modelled uplinks:
     python -m benchmarks.policies.tau
@@ -44,6 +44,7 @@ from numpy.typing import NDArray
 
 from benchmarks.policies.in_process import Federated
 from benchmarks.tables import Interval, Recorder, TableWriter
+from drlctl.agents.heuristics.pretrained import make_pretrained_policy
 from drlctl.agents.heuristics.queue_price import QueuePrice
 from drlctl.agents.heuristics.tau_rules import TauControl
 from drlctl.agents.learned.bundle import Bundle, load_bundle
@@ -76,7 +77,7 @@ from drlctl.workflows.profiles.profiling import ensure_pair
 NUM_WINDOWS = 10
 FORECAST_PACES = (0.95, 0.97, 0.99, 1.01, 1.03, 1.05)
 OTHER_PACES = (0.96, 0.98, 1.02, 1.04)
-FIXED = "best fixed tau"
+FIXED, PRETRAINED = "best fixed tau", "pretrained"
 SAVINGS = {
     "tau": "",
     "episodes": "",
@@ -491,7 +492,10 @@ def main() -> None:
     agents = load_or_train_agents(options, known, profile)
     tuner = TauTuner(known, profile)
     rules = {name: tune(tuner) for name, tune in TUNED_TAUS.items()}
-    queue_price = QueuePrice(build_action_set_costs(known, profile))
+    action_set = build_action_set_costs(known, profile)
+    queue_price = QueuePrice(action_set)
+    default = make_pretrained_policy(action_set)
+    rules[PRETRAINED] = TauControl(make_decided_tau(known.fit, known.fit.tau.tau), default)
     ruled = partial(Contender, queue_price)
     fixed = ruled(rules[FIXED])
 
@@ -501,7 +505,8 @@ def main() -> None:
         episodes = Episodes(new, profile, FIRST_SEED + np.arange(num_episodes))
         table = Savings(recorder.start_table(file, title, SAVINGS), episodes, fixed)
         for name in names:
-            table.show(name, fixed if name == FIXED else ruled(rules[name]), note=str(rules[name]))
+            constants = "" if name == PRETRAINED else str(rules[name])
+            table.show(name, fixed if name == FIXED else ruled(rules[name]), note=constants)
         show_agents(table, agents, queue_price)
         return table
 
