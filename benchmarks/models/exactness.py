@@ -291,11 +291,12 @@ def ask(
                 response.read(), header_length=int(response.headers[header])
             )
     except HTTPError as error:
-        if error.code in REFUSALS:
-            return None
-        raise ConnectionError(
-            f"status {error.code} for {question.name}: {error.read().decode()}"
-        ) from error
+        with error:
+            if error.code in REFUSALS:
+                return None
+            raise ConnectionError(
+                f"status {error.code} for {question.name}: {error.read().decode()}"
+            ) from error
 
     prediction = result.get_response()
     outputs = {output["name"]: result.as_numpy(output["name"]) for output in prediction["outputs"]}

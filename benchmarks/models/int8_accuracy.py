@@ -58,7 +58,7 @@ def run(
             [engine.run(variant, 0, end, last, [image])[0] for image in images[part]]
         )
 
-    classifier = make_pipeline(StandardScaler(), LogisticRegression(C=0.01, max_iter=300)).fit(
+    classifier = make_pipeline(StandardScaler(), LogisticRegression(alpha=100, max_iter=300)).fit(
         logits("fp32", "train"), labels["train"]
     )
     return {

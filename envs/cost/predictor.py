@@ -426,6 +426,9 @@ class Predictor:
         if self._offers is not None and raw.offers is not None:
             terms = timeline.rows[: len(LINEAR)]
             timeline.surplus = self._offers.correct(terms, timeline.inputs, raw)
+
+        # A delay grows with the square of the size. Its tangent is negative for a small file.
+        np.maximum(timeline.imposed_s, 0.0, out=timeline.imposed_s)
         self._fill_latency(timeline)
         self._fill_extra_joules(timeline, had_factors=had_factors)
         self._fill_cost(timeline, raw)

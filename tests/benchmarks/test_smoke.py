@@ -230,14 +230,10 @@ def tiny_scenarios(run: Run) -> Callable[..., dict[str, ProfiledScenario]]:
 
 
 def test_pretrained(run: Run) -> None:
-    tiny = SimpleNamespace(
-        drawn=SampledScenario(
-            *resolve("tiny.toml", None),
-            build_action_set_costs(*resolve("tiny.toml", None)).decisions,
-        )
-    )
+    pair = resolve("tiny.toml", None)
+    tiny = SampledScenario(*pair, build_action_set_costs(*pair).decisions)
     assert "| fine-tuned |" in run(
-        "pretrained --fine-tune 96", select_judged=lambda _: [tiny], NUM_EPISODES=4
+        "pretrained --fine-tune 96", select_judged=lambda *_: [(tiny, 0)], NUM_EPISODES=4
     )
 
 

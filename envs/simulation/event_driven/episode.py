@@ -294,7 +294,10 @@ class EventEpisode:
             expires_at_s=expires_at_s,
             caller=device.node.clients.find(b"client", 0),
             submit=Submit(
-                request_id=request_id, model=scenario.model, deadline_s=scenario.workload.deadline_s
+                request_id=request_id,
+                model=scenario.model,
+                deadline_s=scenario.workload.deadline_s,
+                grace_s=scenario.workload.grace_s,
             ),
         )
         return device.observer.observe(request, now_s)[1]

@@ -305,7 +305,7 @@ def test_a_bundle_that_takes_a_network_for_tau_scores_requests_as_before(
         state[: plain.manifest.network.state_size], candidates, np.ones(5, bool)
     )
     np.testing.assert_allclose(
-        both.build_network().compute_logits(state, candidates, np.ones(5, bool)), before, atol=1e-5
+        both.build_network().compute_logits(state, candidates, np.ones(5, bool)), before, rtol=1e-5
     )
     np.testing.assert_array_equal(
         both.arrays["tau_state_weight"], source.arrays["tau_state_weight"]

@@ -130,7 +130,7 @@ def test_other_algorithms_run() -> None:
 @pytest.mark.timeout(600)
 def test_plain_ppo_becomes_cheaper_than_greedy() -> None:
     """With the settings of examples/train_sb3.py, after a fifth of its decisions."""
-    env = drlctl.make_sb3_vec("congested", 64)
+    env = drlctl.make_sb3_vec("congested", 64, view=drlctl.AllFeatures)
     agent = PPO(
         "MultiInputPolicy",
         env,

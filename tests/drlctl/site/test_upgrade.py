@@ -59,6 +59,11 @@ manifest = replace(bundle.manifest, provenance=provenance)
 save_bundle(replace(bundle, manifest=manifest), Path("bundle"))
 """
 """A script for the old version. A real training would take minutes."""
+PROVIDE_MEMFD = """
+import ctypes, os
+os.memfd_create = lambda name: ctypes.CDLL(None).memfd_create(name.encode(), 0)
+"""
+"""The old version needs this function, which portable builds of Python lack."""
 
 
 class Machine:
@@ -208,6 +213,7 @@ def old_version(tmp_path: Path) -> Path:
     folder = tmp_path / "0.3.0"
     folder.mkdir()
     subprocess.run(["tar", "-xC", folder], input=archive.stdout, check=True)
+    (folder / "sitecustomize.py").write_text(PROVIDE_MEMFD)
     return folder
 
 

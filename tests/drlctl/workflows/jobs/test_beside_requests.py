@@ -89,7 +89,9 @@ def test_the_served_answers_improve_and_the_weights_are_kept(tmp_path: Path) -> 
     assert running.process.returncode == 0
     assert any(point["num_labelled"] for point in points)
     assert not any(point["counts"]["num_missed"] for point in points)
-    assert re.search(r"\d+ rounds of 100.0 local steps, test loss", errors), errors
+    mean_tau = re.search(r"\d+ rounds of ([\d.]+) local steps, test loss", errors)
+    assert mean_tau, errors
+    assert float(mean_tau[1]) < 100, "on so fast a link, the pretrained policy shortens the rounds"
     network = compact_mlp()
     network.load_state_dict(load_file(run / "weights.safetensors"), strict=True)
     engine = Engine(run / "model")
