@@ -61,6 +61,7 @@ def make_later_agent(algo: str) -> tuple[Any, FeatureNames]:
         *resolve(SCENARIO, None),
         run["num_envs"],
         decisions=COST_MODEL.decisions,
+        view=drlctl.AllFeatures,
         autoreset_mode="SameStep",
         pool_size=4,
     )

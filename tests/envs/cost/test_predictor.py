@@ -115,6 +115,16 @@ def test_a_prediction_is_that_for_files_of_this_size(num_bytes: int) -> None:
         )
 
 
+def test_a_small_file_earns_nothing_from_the_requests_behind_it() -> None:
+    states = sample_states(COST_MODEL, 50, np.random.default_rng(0))
+    states.file_bytes = np.full(50, 500.0)
+    states.arrival_rate_per_s = np.full(50, 30.0)
+    states.uplink_rate_bytes_per_s = np.full(50, 5e3)
+    predictor = Predictor(file_model(FILES))
+    timeline = predictor.run(states)
+    assert (predictor.compute_queue_cost(timeline) >= timeline.cost).all()
+
+
 def test_a_file_is_sent_as_it_came_by_hand() -> None:
     """A file of 30 kB to the edge takes its own time on the uplink and in the edge's decoder;
     webp30 costs time on the device.
