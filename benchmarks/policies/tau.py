@@ -492,6 +492,7 @@ def main() -> None:
     agents = load_or_train_agents(options, known, profile)
     tuner = TauTuner(known, profile)
     rules = {name: tune(tuner) for name, tune in TUNED_TAUS.items()}
+    constants = {name: str(rule) for name, rule in rules.items()}
     action_set = build_action_set_costs(known, profile)
     queue_price = QueuePrice(action_set)
     default = make_pretrained_policy(action_set)
@@ -505,8 +506,8 @@ def main() -> None:
         episodes = Episodes(new, profile, FIRST_SEED + np.arange(num_episodes))
         table = Savings(recorder.start_table(file, title, SAVINGS), episodes, fixed)
         for name in names:
-            constants = "" if name == PRETRAINED else str(rules[name])
-            table.show(name, fixed if name == FIXED else ruled(rules[name]), note=constants)
+            contender = fixed if name == FIXED else ruled(rules[name])
+            table.show(name, contender, note=constants.get(name, ""))
         show_agents(table, agents, queue_price)
         return table
 

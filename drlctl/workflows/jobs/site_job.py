@@ -96,10 +96,10 @@ def hand_tau_to_policy(
     release = releases.read(releases.find_present()).release
     if job.model in release.policies and job.architecture == "federated" and job.privacy is None:
         policy = releases.policy(release, job.model)
+        if not policy.policy_spec and policy.cost_model.job is not None:
+            return _begin_with_tau(site, job, policy.cost_model.job.tau, given)
         if not policy.policy_spec:
-            if policy.cost_model.job is not None:
-                return _begin_with_tau(site, job, policy.cost_model.job.tau, given)
-            return job if saves_traffic or not job.local.epochs else _free_epochs(job)
+            return _free_epochs(job, saves_traffic=saves_traffic)
         if find_heuristic(policy.policy_spec) is None:  # an own class may decide tau
             return job
     if demands_policy:
@@ -107,7 +107,10 @@ def hand_tau_to_policy(
     return job
 
 
-def _free_epochs(job: FitJob) -> FitJob:
+def _free_epochs(job: FitJob, *, saves_traffic: bool) -> FitJob:
+    """Let the pretrained network change the epochs of a job that has some."""
+    if saves_traffic or not job.local.epochs:
+        return job
     note(
         f"while {job.model} serves requests, its policy may shorten or lengthen the rounds; the job"
         " takes the same time, and --tau or --epochs overrides it"
