@@ -350,7 +350,8 @@ It is so large that both cost features become BOUND.
 
 def _compress(values: Float32Array) -> Float32Array:
     """Convert values to the unit "log"."""
-    return np.arcsinh(_SUMMARY_ZOOM * values) / 2
+    compressed: Float32Array = np.arcsinh(_SUMMARY_ZOOM * values) / np.float32(2)
+    return compressed
 
 
 def _build_state_matrix(cost_model: CostModel) -> Float32Array:

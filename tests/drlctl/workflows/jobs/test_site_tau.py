@@ -6,8 +6,9 @@ import json
 import threading
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import ExitStack
+from contextlib import ExitStack, contextmanager
 from pathlib import Path
+from statistics import median
 
 import pytest
 from safetensors.torch import load_file
@@ -67,6 +68,52 @@ def device(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[str]:
         stack.enter_context(run_joined(controller, "edge", "--address", "127.0.0.1"))
         own = ("--data", f"shades={data}", "--allow-network", FACTORY, "--train-on", "cpu:1")
         yield stack.enter_context(run_joined(controller, "device", *own)).ready["address"]
+
+
+@contextmanager
+def keep_asking(device: str, folder: Path) -> Iterator[None]:
+    is_over = threading.Event()
+
+    def ask() -> None:
+        with Client(device) as client:
+            while not is_over.wait(0.01):
+                client.infer(folder / "device-0/test/red/12.png", deadline_s=30.0)
+
+    with ThreadPoolExecutor() as pool:
+        asking = pool.submit(ask)
+        try:
+            yield
+        finally:
+            is_over.set()
+        asking.result()
+
+
+@pytest.mark.long
+@pytest.mark.live
+def test_without_a_bundle_the_default_lengthens_the_rounds_when_the_link_gets_slow(
+    device: str, run_here: RunHere, tmp_path: Path
+) -> None:
+    def run(command: str) -> None:
+        ran = run_here(*command.split(), cwd=tmp_path)
+        assert ran.returncode == 0, ran.stderr
+
+    def fit(name: str, options: str = "") -> list[RoundRecord]:
+        with keep_asking(device, tmp_path):
+            run(f"fit --no-build --name {name} --set fit.local.batch_size=2 {options}")
+        (records,) = read_fit_run(RunFolder(tmp_path / "runs" / name))[1].values()
+        return records
+
+    def list_decided_taus(records: list[RoundRecord]) -> list[int]:
+        return [record.tau for record in records if record.tau_by == "policy"]
+
+    near = fit("near", "--rounds 20")
+    fixed = fit("fixed", "--epochs 1 --rounds 20")
+    assert [record.tau_by for record in fixed] == ["configuration"] * 20
+
+    run("release --no-canary --set topology.uplink.delay_s=0.4")
+    far = fit("far", "--rounds 6")
+    assert far[0].tau == near[0].tau == 36 // 2, "a job begins with one epoch"
+    assert max(list_decided_taus(far)) > median(list_decided_taus(near))
 
 
 @pytest.mark.long
@@ -140,23 +187,10 @@ def test_a_site_learns_tau_and_its_jobs_use_it(
     assert load_site_job(site, [], "").fit.tau.rule == "decided"
     assert load_site_job(site, as_settings(tau="3"), "").fit.tau.rule == "fixed"
 
-    is_over = threading.Event()
-
-    def ask() -> None:
-        with Client(device) as client:
-            while not is_over.wait(0.01):
-                client.infer(tmp_path / "device-0/test/red/12.png", deadline_s=30.0)
-
-    with ThreadPoolExecutor() as pool:
-        asking = pool.submit(ask)
-        try:
-            run(
-                "fit --no-build --name third --rounds 30 --set fit.tau.rule=decided --set"
-                " fit.tau.tau=7"
-            )
-        finally:
-            is_over.set()
-        asking.result()
+    with keep_asking(device, tmp_path):
+        run(
+            "fit --no-build --name third --rounds 30 --set fit.tau.rule=decided --set fit.tau.tau=7"
+        )
     assert ensure_model(version.model) == Path(version.folder), (
         "the job has started from the version in use"
     )
