@@ -3,8 +3,8 @@
 It is one network that scores each candidate decision by its features (agents/learned/network.py),
 so it fits any model. This module loads its weights, and pairs them with an action set: the cost
 model of the candidates. The pair is a bundle, like the result of any training.
-`python -m drlctl.experiments.pretraining` has trained the weights by PPO in many random
-scenarios. A job's tau is decided by agents/learned/default_tau.py.
+The weights were trained by imitation and PPO in many random scenarios, and know only the default
+features. A job's tau is decided by agents/learned/default_tau.py.
 """
 
 from __future__ import annotations

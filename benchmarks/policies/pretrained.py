@@ -147,7 +147,7 @@ def main() -> None:
     parser.add_argument(
         "--seed",
         type=int,
-        default=90_000,
+        default=100_000,
         help="of the first scenario; training uses those from 1,000,000 on",
     )
     parser.add_argument(

@@ -2,8 +2,8 @@
 
     python -m drlctl.experiments.pretraining --traces FOLDER
 
-The defaults make the shipped weights, if FOLDER has the measured uplinks that
-docs/evaluate/results.md names. A training that was stopped goes on when the command is repeated.
+A training that was stopped goes on when the command is repeated. The defaults make the shipped
+network for tau, but not yet one for requests that beats the shipped one (docs/train/policy.md).
 Processors round differently, so another kind gives other weights of about the same quality.
 
 PPO improves the network in ever new random scenarios, and its last weights are the result. No
@@ -131,7 +131,7 @@ def main() -> None:
         help="file with the state after each round, from which a training goes on",
     )
     parser.add_argument(
-        "--out", type=Path, default=WEIGHTS.parent, help="folder for the two networks"
+        "--out", type=Path, default=Path("runs/pretrained"), help="folder for the two networks"
     )
     given = parser.parse_args()
     logging.basicConfig(level=logging.INFO, format="%(message)s")

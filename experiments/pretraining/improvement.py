@@ -1,8 +1,10 @@
 """PPO's clipped update of the scorer, on the experience of many scenarios at once.
 
-The scorer begins as the untuned queue price, so it leaves that only where experience says so. In
-most scenarios it soon has little to gain. So each round also replays hard ones: those in which the
-queue price leads, until the network catches up, and for a few times those in which other prices do.
+The scorer begins with the untuned queue price as its main feature, and leaves that only where
+experience says so. That feature lacks the heuristic's pruning (envs/cost/pruning.py).
+
+In most scenarios it soon has little to gain. So each round also replays hard ones: those in which
+that price leads, until the network catches up, and for a few times those in which other prices do.
 
 A round depends only on its seed and on `Improver.state_dict`, and not on the number of processes.
 

@@ -73,7 +73,10 @@ def test_fields_are_named_like_the_observation() -> None:
     }
     for field in RAW_FIELDS[: ROW["mean_neighbours_load"]]:
         prefix, _, rest = field.partition("_")
-        expected = getattr(owners[prefix], rest) if prefix in owners else getattr(BUSY, field)
+        if hasattr(BUSY.outcomes, field):
+            expected = getattr(BUSY.outcomes, field)
+        else:
+            expected = getattr(owners[prefix], rest) if prefix in owners else getattr(BUSY, field)
         assert getattr(raw, field)[0] == expected, field
 
 

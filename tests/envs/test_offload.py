@@ -22,7 +22,6 @@ import drlctl
 import drlctl.envs
 from drlctl.envs.cost.action_set import build_action_set_costs
 from drlctl.envs.cost.model import CostModel
-from drlctl.envs.features.encoder import CANDIDATE_FIELDS, STATE_FIELDS
 from drlctl.envs.make import resolve
 from drlctl.envs.objective import TERMS, compute_cost
 from drlctl.envs.offload import OffloadEnv
@@ -175,8 +174,8 @@ def test_ids_make_environments() -> None:
         SIM_ID, scenario=busy_scenario(), profile=make_profile(), disable_env_checker=True
     ) as env:
         observation, _ = env.reset(seed=1)
-        assert observation["state"].shape == (len(STATE_FIELDS),)
-        assert observation["candidates"].shape[1:] == (len(CANDIDATE_FIELDS),)
+        assert observation["state"].shape == (48,)
+        assert observation["candidates"].shape[1:] == (19,)
 
     assert (
         gymnasium.envs.registration.EnvSpec.from_json(gymnasium.spec(SIM_ID).to_json()).id == SIM_ID

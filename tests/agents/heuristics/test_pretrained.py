@@ -17,6 +17,7 @@ from drlctl.agents.learned.weight_files import load_weights
 from drlctl.agents.tuning.held_out import HeldOut
 from drlctl.envs.cost.action_set import build_action_set_costs, sample_states
 from drlctl.envs.features.encoder import CANDIDATE
+from drlctl.envs.features.names import NUMBERED
 from drlctl.envs.make import load_shipped_profile, resolve
 from drlctl.envs.scenario import load_scenario
 from drlctl.experiments.pretraining.__main__ import pretrain
@@ -146,11 +147,11 @@ def test_a_stopped_training_goes_on_to_the_same_weights(
     np.testing.assert_equal(train("stopped"), whole)
 
 
-def test_the_installed_weights_use_all_features_but_the_ignored_ones() -> None:
+def test_the_installed_weights_use_the_default_features_but_not_the_ignored_ones() -> None:
     weights = load_weights(WEIGHTS, FEATURES)
     assert weights.shape == SHAPE
     used = dict(zip(FEATURES.state, weights.arrays["state_weight"].any(axis=0), strict=True))
-    assert used == {name: name not in IGNORED for name in FEATURES.state}
+    assert {name for name in used if used[name]} == set(NUMBERED["8"].state) - set(IGNORED)
 
 
 def test_prices_in_other_units_change_no_decision() -> None:

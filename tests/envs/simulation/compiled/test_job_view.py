@@ -48,7 +48,7 @@ def test_the_view_changes_when_weights_arrive() -> None:
     """The view changes when a round's weights arrive, and a tau is due until one is decided, and a
     second later again.
     """
-    observer, zero = JobObserver(1), np.zeros(1)
+    observer, zero = JobObserver(1, step_s=0.1), np.zeros(1)
     observer.start(np.array([5]), np.array([2.0]))
     observer.note_decision(np.array([1.0]), np.array([True]))
     observer.begin(
