@@ -350,8 +350,7 @@ It is so large that both cost features become BOUND.
 
 def _compress(values: Float32Array) -> Float32Array:
     """Convert values to the unit "log"."""
-    compressed: Float32Array = np.arcsinh(_SUMMARY_ZOOM * values) / np.float32(2)
-    return compressed
+    return np.asarray(np.arcsinh(_SUMMARY_ZOOM * values) / 2, np.float32)
 
 
 def _build_state_matrix(cost_model: CostModel) -> Float32Array:
