@@ -18,6 +18,7 @@ Stored policies name their features (names.py). So a feature never changes its v
 
 from __future__ import annotations
 
+from collections.abc import Collection
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 import numpy as np
@@ -410,6 +411,8 @@ class Encoder:
 
     Args:
         cost_model: The action set. Each of its K decisions is a candidate.
+        needed: The names of the candidates' features that will be read; by default all. Others may
+            stay 0, which saves time.
 
     Example:
         >>> import drlctl, gymnasium
@@ -421,8 +424,9 @@ class Encoder:
         >>> env.close()
     """
 
-    def __init__(self, cost_model: CostModel) -> None:
+    def __init__(self, cost_model: CostModel, needed: Collection[str] | None = None) -> None:
         self.cost_model = cost_model
+        self._needed = frozenset(CANDIDATE if needed is None else needed)
         untuned = remove_tuning(cost_model)
         self._predictor = Predictor(untuned, np.float32)
         self._action_mask = ActionMask(self._predictor)
@@ -547,9 +551,9 @@ class Encoder:
         candidate_fields = self._encode_candidates(raw, timeline, deadline_s)
         candidate_fields[CANDIDATE["extra_cost"]] = (cost - least) / cost_unit
         candidate_fields[CANDIDATE["cost"]] = cost * (COST_ZOOM / miss_cost)
-        candidate_fields[CANDIDATE["queue_regret"]] = self._compute_regret(
-            timeline, unmasked, miss_cost
-        )
+        if "queue_regret" in self._needed:
+            regret = self._compute_regret(timeline, unmasked, miss_cost)
+            candidate_fields[CANDIDATE["queue_regret"]] = regret
         np.minimum(candidate_fields, BOUND, out=candidate_fields)
         candidates[...] = candidate_fields.T
 
@@ -636,12 +640,13 @@ class Encoder:
         fields[_PREDICTED] = timeline.rows[_PREDICTED_ROWS]
         fields[_COMPUTING] = self._computing_s * timeline.inputs.rows[_TIME_FACTORS]
         fields[_LOADS] = fields[_LOADING] * (self._load_factors / timeline.inputs.mean_gap_s)
-        fields[CANDIDATE["miss_by_record"]] = estimate_miss_by_record(
-            timeline.inputs,
-            sends=self._sends,
-            latency_s=timeline.latency_s,
-            on_device_s=timeline.late_s[0] + fields[CANDIDATE["device_s"]],
-        )
+        if "miss_by_record" in self._needed:
+            fields[CANDIDATE["miss_by_record"]] = estimate_miss_by_record(
+                timeline.inputs,
+                sends=self._sends,
+                latency_s=timeline.latency_s,
+                on_device_s=timeline.late_s[0] + fields[CANDIDATE["device_s"]],
+            )
 
         if raw.contention is not None:
             crowd = estimate_crowd(raw, self.cost_model.deadline_s)

@@ -222,6 +222,15 @@ def test_no_feature_depends_on_the_heuristics_factors() -> None:
     np.testing.assert_equal(tuned.encode(raw), ENCODER.encode(raw))
 
 
+def test_features_that_are_not_needed_stay_zero_and_change_no_other() -> None:
+    raw = states(100, seed=5)
+    *needed, _, _ = CANDIDATE
+    whole, fewer = ENCODER.encode(raw), Encoder(MODEL, needed).encode(raw)
+    np.testing.assert_array_equal(fewer.state, whole.state)
+    np.testing.assert_array_equal(fewer.candidates[:, :, :-2], whole.candidates[:, :, :-2])
+    assert not fewer.candidates[:, :, -2:].any()
+
+
 def test_only_the_heuristics_price_depends_on_the_usual_deadline() -> None:
     raw = states(100, seed=5)
     features = ENCODER.encode(raw)
