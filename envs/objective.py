@@ -20,8 +20,6 @@ from drlctl.runtime.errors import InvalidConfig
 from drlctl.runtime.messages import ANSWERED, Breakdown, Outcome, Status
 from drlctl.runtime.messages.common import NotNegative
 
-"""A float for one request, an array for several."""
-
 
 class Objective(Config, kw_only=True):
     """Weights: the price of one unit of each quantity."""
@@ -63,7 +61,7 @@ class Objective(Config, kw_only=True):
 
 
 class Quantities[Value](Protocol):
-    """The quantities of a request. Predictions have their expected values."""
+    """The quantities of a request, or as arrays of several. Predictions have expected values."""
 
     @property
     def latency_s(self) -> Value:
