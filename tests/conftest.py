@@ -41,10 +41,10 @@ os.environ["SB3_LOGDIR"] = SCRATCH.name
 os.environ["PYTHONPATH"] = os.pathsep.join(
     filter(None, [os.environ.get("PYTHONPATH"), str(Path(__file__).parents[1])])
 )
-settings.register_profile("any host", deadline=None)
-settings.register_profile("quick", deadline=None, max_examples=10)
-# No time limit per example, because other load on the host can slow it down.
-settings.load_profile("any host")
+# Hypothesis's profile for CI has fixed seeds and no time limit per example, so a test does the same
+# on every host.
+settings.load_profile("ci")
+settings.register_profile("quick", max_examples=10)
 
 MAX_REPEATS = 2
 START_PROCESS = subprocess.Popen.__init__
