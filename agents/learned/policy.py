@@ -33,7 +33,8 @@ class BundlePolicy:
         cost_model = bundle.manifest.cost_model
         self._model = cost_model.model
         self.decisions = cost_model.decisions
-        self._encoder = (PrunedEncoder if bundle.manifest.is_pruned else Encoder)(cost_model)
+        make_encoder = PrunedEncoder if bundle.manifest.is_pruned else Encoder
+        self._encoder = make_encoder(cost_model, bundle.manifest.features.candidates)
         self._network = bundle.build_network()
         self._tau_network = bundle.build_tau_network()
         self._taus = cost_model.job.taus if cost_model.job is not None else SITE_TAUS

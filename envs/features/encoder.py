@@ -7,7 +7,7 @@ present prices, so no feature depends on the unit of cost.
 
 The candidates' features are predictions (envs/cost/predictor.py). The predicted cost is that of the
 request alone. The other features tell how much of each machine and link a candidate takes from
-other requests.
+other requests. `queue_regret` has the heuristic's price for that, which a policy may overrule.
 
 A network scores each candidate alone. So some fields of the state summarise the alternatives,
 which later requests have too. Their unit "log" is asinh(20 x) / 2 of a candidate's feature x, which
@@ -18,6 +18,7 @@ Stored policies name their features (names.py). So a feature never changes its v
 
 from __future__ import annotations
 
+from collections.abc import Collection
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 import numpy as np
@@ -51,8 +52,6 @@ USUAL_COST = 0.5
 """Extra costs and the rewards of a training are scaled as if a request cost this much."""
 LEAST_RISK = 0.01
 """Share of a miss's price that is added to the least predicted cost when scaling extra costs."""
-LEAST_COST = 0.001
-"""The same for the costs without a miss, which do not grow with its price."""
 MAX_OTHERS = 31
 """The most other devices that the feature `log_others` counts."""
 
@@ -250,12 +249,11 @@ CANDIDATE_FIELDS = (
         0,
         BOUND,
     ),
-    Field("bottleneck_load", "the largest of these three loads", "the same", 0, BOUND),
     Field("miss_by_record", "probability of a miss, by the recent excess and noise", "1", 0, 1),
     Field(
-        "extra_on_time_cost",
-        "predicted cost without a miss, above the least allowed one; 5 where not allowed",
-        "2 (that least cost + M/1000)",
+        "queue_regret",
+        "sqrt(untuned queue price above the least unmasked one / the unit); 5 where masked",
+        "2 (that least price + M/100)",
         0,
         BOUND,
     ),
@@ -324,10 +322,13 @@ _SUMMARISED = np.array(
         CANDIDATE["extra_cost"],  # local_extra_cost
         CANDIDATE["device_load"],  # local_load
         CANDIDATE["extra_cost"],  # offloaded_extra_cost
-        CANDIDATE["bottleneck_load"],  # offloaded_load
+        CANDIDATE["device_load"],  # offloaded_load
     ]
 )
-"""The candidates' feature for each field of _MINIMA."""
+"""The candidates' feature for each field of _MINIMA.
+
+The last is replaced by the load on the bottleneck.
+"""
 _SUMMARY_ZOOM = 20.0
 _CANDIDATE_TIMES = slice(CANDIDATE["others_imposed"], CANDIDATE["cloud_s"] + 1)
 _COMPUTING = slice(CANDIDATE["device_s"], CANDIDATE["cloud_s"] + 1)
@@ -410,6 +411,8 @@ class Encoder:
 
     Args:
         cost_model: The action set. Each of its K decisions is a candidate.
+        needed: The names of the candidates' features that will be read; by default all. Others may
+            stay 0, which saves time.
 
     Example:
         >>> import drlctl, gymnasium
@@ -417,12 +420,13 @@ class Encoder:
         >>> _ = env.reset(seed=1)
         >>> features = drlctl.Encoder(env.cost_model).encode_one(env.observed)
         >>> features.state.shape, features.candidates.shape, features.mask.shape
-        ((1, 55), (1, 8, 22), (1, 8))
+        ((1, 55), (1, 8, 21), (1, 8))
         >>> env.close()
     """
 
-    def __init__(self, cost_model: CostModel) -> None:
+    def __init__(self, cost_model: CostModel, needed: Collection[str] | None = None) -> None:
         self.cost_model = cost_model
+        self._needed = frozenset(CANDIDATE if needed is None else needed)
         untuned = remove_tuning(cost_model)
         self._predictor = Predictor(untuned, np.float32)
         self._action_mask = ActionMask(self._predictor)
@@ -547,8 +551,9 @@ class Encoder:
         candidate_fields = self._encode_candidates(raw, timeline, deadline_s)
         candidate_fields[CANDIDATE["extra_cost"]] = (cost - least) / cost_unit
         candidate_fields[CANDIDATE["cost"]] = cost * (COST_ZOOM / miss_cost)
-        on_time = self._compute_extra_on_time_cost(timeline, allowed, miss_cost)
-        candidate_fields[CANDIDATE["extra_on_time_cost"]] = on_time
+        if "queue_regret" in self._needed:
+            regret = self._compute_regret(timeline, unmasked, miss_cost)
+            candidate_fields[CANDIDATE["queue_regret"]] = regret
         np.minimum(candidate_fields, BOUND, out=candidate_fields)
         candidates[...] = candidate_fields.T
 
@@ -557,17 +562,16 @@ class Encoder:
         self._summarise(candidate_fields, allowed, self._predictor.find_offered(raw), state_fields)
         np.minimum(np.maximum(state_fields, -BOUND), BOUND, out=state.T)
 
-    def _compute_extra_on_time_cost(
-        self, timeline: Timeline, allowed: BoolArray, miss_cost: FloatArray
+    def _compute_regret(
+        self, timeline: Timeline, unmasked: BoolArray, miss_cost: FloatArray
     ) -> FloatArray:
-        """Compute the feature `extra_on_time_cost`, [K, N], not yet limited to BOUND.
-
-        With it, a policy can discount predicted risks that never come true.
-        """
-        cost = np.where(allowed, self._action_mask.compute_on_time_cost(timeline), _MASKED_COST)
-        least = np.minimum.reduce(cost)
-        extra: FloatArray = (cost - least) * (USUAL_COST / (abs(least) + LEAST_COST * miss_cost))
-        return extra
+        """Compute the feature `queue_regret`, [K, N], not yet limited to BOUND."""
+        price = np.where(unmasked, self._predictor.compute_queue_cost(timeline), _MASKED_COST)
+        least = np.minimum.reduce(price)
+        regret: FloatArray = np.sqrt(
+            (price - least) * (USUAL_COST / (least + LEAST_RISK * miss_cost))
+        )
+        return regret
 
     def _summarise(
         self, candidates: Float32Array, allowed: BoolArray, offered: BoolArray, state: Float32Array
@@ -580,13 +584,17 @@ class Encoder:
             offered: Whether it exists for the request, which one with an offered codec may not.
             state: The state's features, [S, N]. Its fields _SUMMARY are overwritten.
         """
+        values = candidates.take(_SUMMARISED, axis=0)
+        bottleneck_load = values[-1]
+        np.maximum.reduce(candidates[_LOADS], out=bottleneck_load)
+
         # These two include the candidates that are not allowed.
         state[STATE["degraded_load"]] = np.minimum.reduce(
-            candidates[CANDIDATE["bottleneck_load"]], where=offered, initial=BOUND
+            bottleneck_load, where=offered, initial=BOUND
         )
         state[STATE["degraded_error"]] = np.maximum.reduce(self._errors * offered)
 
-        values = np.maximum(candidates.take(_SUMMARISED, axis=0), self._outside_group)
+        np.maximum(values, self._outside_group, out=values)
         np.minimum.reduce(values, axis=1, where=allowed, initial=BOUND, out=state[_MINIMA])
         state[_SUMMARY] = _compress(state[_SUMMARY])
 
@@ -632,13 +640,13 @@ class Encoder:
         fields[_PREDICTED] = timeline.rows[_PREDICTED_ROWS]
         fields[_COMPUTING] = self._computing_s * timeline.inputs.rows[_TIME_FACTORS]
         fields[_LOADS] = fields[_LOADING] * (self._load_factors / timeline.inputs.mean_gap_s)
-        fields[CANDIDATE["bottleneck_load"]] = np.maximum.reduce(fields[_LOADS])
-        fields[CANDIDATE["miss_by_record"]] = estimate_miss_by_record(
-            timeline.inputs,
-            sends=self._sends,
-            latency_s=timeline.latency_s,
-            on_device_s=timeline.late_s[0] + fields[CANDIDATE["device_s"]],
-        )
+        if "miss_by_record" in self._needed:
+            fields[CANDIDATE["miss_by_record"]] = estimate_miss_by_record(
+                timeline.inputs,
+                sends=self._sends,
+                latency_s=timeline.latency_s,
+                on_device_s=timeline.late_s[0] + fields[CANDIDATE["device_s"]],
+            )
 
         if raw.contention is not None:
             crowd = estimate_crowd(raw, self.cost_model.deadline_s)

@@ -6,6 +6,8 @@ other candidates. Its loads counted each machine as one core.
 
 from __future__ import annotations
 
+from collections.abc import Collection
+
 import numpy as np
 
 from drlctl.envs.cost.action_mask import ActionMask
@@ -32,7 +34,7 @@ class _PrunedMask(ActionMask):
 class PrunedEncoder(Encoder):
     """An Encoder for the features of `PRUNED_SCHEMA`."""
 
-    def __init__(self, cost_model: CostModel) -> None:
-        super().__init__(cost_model)
+    def __init__(self, cost_model: CostModel, needed: Collection[str] | None = None) -> None:
+        super().__init__(cost_model, needed)
         self._action_mask = _PrunedMask(self._predictor)
         self._load_factors = np.ones_like(self._load_factors)

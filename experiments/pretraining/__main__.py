@@ -2,11 +2,12 @@
 
     python -m drlctl.experiments.pretraining --traces FOLDER
 
-The defaults make the shipped weights. Processors round differently, so another kind gives other
-weights of about the same quality. A training that was stopped goes on when the command is repeated.
+A training that was stopped goes on when the command is repeated. The defaults make the shipped
+network for tau, but not yet one for requests that beats the shipped one (docs/train/policy.md).
+Processors round differently, so another kind gives other weights of about the same quality.
 
-Each round searches new random scenarios for policies that beat the network there (lessons.py). A
-new network then learns from the lessons of all rounds (distillation.py). The network for tau
+PPO improves the network in ever new random scenarios, and its last weights are the result. No
+scenario selects among checkpoints, since one rare miss can dominate a mean. The network for tau
 follows (tau.py).
 """
 
@@ -21,27 +22,16 @@ from collections.abc import Sequence
 from concurrent.futures import ProcessPoolExecutor
 from functools import partial
 from pathlib import Path
+from typing import Any
 
-import msgspec
-import numpy as np
 import torch
-from safetensors.numpy import load_file, save_file
 
 from drlctl.agents.heuristics.pretrained import WEIGHTS
 from drlctl.agents.learned.default_tau import TAU_FEATURES, TAU_WEIGHTS
-from drlctl.agents.learned.network import ScoringNetwork, Weights
 from drlctl.agents.learned.weight_files import save_weights
 from drlctl.envs.make import load_shipped_profile
-from drlctl.experiments.pretraining.distillation import FEATURES, SHAPE, distil, make_first_scorer
-from drlctl.experiments.pretraining.lessons import Lesson, join_lessons, make_lesson
-from drlctl.experiments.pretraining.scenarios import (
-    BASE_MODELS,
-    HARD_MIX,
-    USUAL_MIX,
-    Mix,
-    draw_scenarios,
-    write_uplinks,
-)
+from drlctl.experiments.pretraining.improvement import FEATURES, NUM_NEW, Improver
+from drlctl.experiments.pretraining.scenarios import BASE_MODELS, draw_scenarios, write_uplinks
 from drlctl.experiments.pretraining.tau import train_tau_network
 from drlctl.runtime.errors import InvalidInput
 from drlctl.runtime.profiling.profile import Profile, load_profile
@@ -50,12 +40,7 @@ from drlctl.runtime.transport.link_rates import TraceRate
 
 log = logging.getLogger(__name__)
 
-NUM_ROUNDS, NUM_SCENARIOS = 11, 400
-"""The rounds of a training, and the scenarios of each."""
-MIXES = (USUAL_MIX,) * 7 + (HARD_MIX,) * 4
-"""The scenarios of each round. A longer training begins this list again."""
-NUM_UPDATES, NUM_LAST_UPDATES = 3000, 20_000
-"""The updates of a network that only leads the next search, and those of the result."""
+NUM_ROUNDS = 240
 FIRST_SCENARIO = 1_000_000
 """Seed of the first scenario for training. Those for evaluation are lower."""
 
@@ -65,75 +50,57 @@ def pretrain(
     *,
     num_rounds: int,
     seed: int,
-    folder: Path,
+    checkpoint: Path,
     measured: TraceRate | None = None,
-) -> Weights:
-    """Train in random scenarios. `folder` keeps each round's lessons, also for a longer training.
+) -> Improver:
+    """Train in random scenarios, and save the state in `checkpoint` after each round.
 
-    Raises InvalidInput if that folder is of a training with other arguments, and OSError.
+    Raises InvalidInput if that file is of a training with other arguments, and OSError.
     """
     torch.set_num_threads(1)
     # The gradients of unlikely candidates are denormal, which is slow.
     torch.set_flush_denormal(True)
+    torch.manual_seed(seed)
+    first_seed = FIRST_SCENARIO * (1 + seed)
     arguments = {
+        "--rounds": num_rounds,
         "--seed": seed,
         "--profile": [profile.model for profile in profiles],
         "--traces": measured is not None,
-        "features": list(FEATURES.state + FEATURES.candidates),
     }
-    _claim_folder(folder, arguments)
 
-    paths = [folder / f"round-{number + 1}.safetensors" for number in range(num_rounds)]
-    for number, path in enumerate(paths):
-        if path.exists():
-            continue
+    with ProcessPoolExecutor(mp_context=multiprocessing.get_context("fork")) as pool:
+        improver = Improver(partial(draw_scenarios, profiles, measured=measured), pool)
+        num_done = 0
+        if checkpoint.exists():
+            num_done = _resume(improver, checkpoint, arguments)
+        else:
+            improver.standardise(first_seed)
+
         started_at_s = time.perf_counter()
-        weights = _train_network(paths[:number], NUM_UPDATES, seed)
-        first_seed = FIRST_SCENARIO * (1 + seed) + number * NUM_SCENARIOS
-        study = partial(_study_scenario, profiles, measured, MIXES[number % len(MIXES)], weights)
-        with ProcessPoolExecutor(mp_context=multiprocessing.get_context("fork")) as pool:
-            found = pool.map(study, range(first_seed, first_seed + NUM_SCENARIOS))
-            lesson = join_lessons([each for each in found if each is not None])
-        with replace_atomically(path) as temporary:
-            save_file(lesson._asdict(), temporary)
+        for number in range(num_done + 1, num_rounds + 1):
+            improver.play_round(first_seed + number * NUM_NEW, number / num_rounds)
+            saved = {"arguments": arguments, "num_done": number, "state": improver.state_dict()}
+            with replace_atomically(checkpoint) as temporary:
+                torch.save(saved, temporary)
 
-        left_min = (time.perf_counter() - started_at_s) * (num_rounds - number - 1) / 60
-        log.info("round %d of %d, about %.0f min left", number + 1, num_rounds, left_min)
-
-    log.info("training the last network")
-    return _train_network(paths, NUM_LAST_UPDATES, seed)
+            round_s = (time.perf_counter() - started_at_s) / (number - num_done)
+            left_min = round_s * (num_rounds - number) / 60
+            log.info("round %d of %d, about %.0f min left", number, num_rounds, left_min)
+    return improver
 
 
-def _claim_folder(folder: Path, arguments: dict[str, object]) -> None:
-    """Record the arguments in a new folder, or compare them with those of an earlier run."""
-    path = folder / "arguments.json"
-    if not path.exists():
-        folder.mkdir(parents=True, exist_ok=True)
-        with replace_atomically(path) as temporary:
-            temporary.write_bytes(msgspec.json.encode(arguments))
-
-    saved = msgspec.json.decode(path.read_bytes())
+def _resume(improver: Improver, checkpoint: Path, arguments: dict[str, Any]) -> int:
+    """Load a checkpoint, and return the number of its rounds."""
+    saved = torch.load(checkpoint, weights_only=True)
     for name, given in arguments.items():
-        if saved[name] != given:
+        if saved["arguments"][name] != given:
             raise InvalidInput(
-                f"{folder} is of a training with {name} {saved[name]}, got {given}; give the same,"
-                " or another --lessons"
+                f"{checkpoint} is of a training with {name} {saved['arguments'][name]}, got"
+                f" {given}; give the same, or another --checkpoint"
             )
-
-
-def _train_network(paths: Sequence[Path], num_updates: int, seed: int) -> Weights:
-    """The network that the lessons in these files teach. Without any, it is untrained."""
-    torch.manual_seed(seed)
-    if not paths:
-        return Weights(SHAPE, make_first_scorer().arrays())
-    return distil(join_lessons([Lesson(**load_file(path)) for path in paths]), num_updates)
-
-
-def _study_scenario(
-    profiles: Sequence[Profile], measured: TraceRate | None, mix: Mix, weights: Weights, seed: int
-) -> Lesson | None:
-    problem = next(draw_scenarios(profiles, seed, measured, mix))
-    return make_lesson(problem, ScoringNetwork(*weights), np.random.default_rng([seed, 1]))
+    improver.load_state_dict(saved["state"])
+    return int(saved["num_done"])
 
 
 def main() -> None:
@@ -142,7 +109,7 @@ def main() -> None:
         description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
     )
     parser.add_argument(
-        "--rounds", type=int, default=NUM_ROUNDS, help=f"of {NUM_SCENARIOS} new scenarios each"
+        "--rounds", type=int, default=NUM_ROUNDS, help="PPO's rounds, each in new scenarios"
     )
     parser.add_argument("--seed", type=int, default=0)
     parser.add_argument(
@@ -158,10 +125,10 @@ def main() -> None:
         help="folder of measured traces, whose uplinks a third of the scenarios replay",
     )
     parser.add_argument(
-        "--lessons",
+        "--checkpoint",
         type=Path,
-        default=Path("runs/lessons"),
-        help="folder for the lessons of each round, from which a training goes on",
+        default=Path("runs/pretraining.pt"),
+        help="file with the state after each round, from which a training goes on",
     )
     parser.add_argument(
         "--out", type=Path, default=Path("runs/pretrained"), help="folder for the two networks"
@@ -170,17 +137,18 @@ def main() -> None:
     logging.basicConfig(level=logging.INFO, format="%(message)s")
 
     profiles = [*map(load_shipped_profile, BASE_MODELS), *map(load_profile, given.profile)]
-    given.out.mkdir(parents=True, exist_ok=True)
+    for needed in (given.checkpoint.parent, given.out):
+        needed.mkdir(parents=True, exist_ok=True)
     with tempfile.TemporaryDirectory() as folder:
         measured = write_uplinks(given.traces, Path(folder, "uplinks")) if given.traces else None
-        weights = pretrain(
+        improver = pretrain(
             profiles,
             num_rounds=given.rounds,
             seed=given.seed,
-            folder=given.lessons,
+            checkpoint=given.checkpoint,
             measured=measured,
         )
-    save_weights(dict(weights.arrays), FEATURES, given.out / WEIGHTS.name)
+    save_weights(improver.scorer.arrays(), FEATURES, given.out / WEIGHTS.name)
     save_weights(train_tau_network(given.seed).arrays(), TAU_FEATURES, given.out / TAU_WEIGHTS.name)
 
 

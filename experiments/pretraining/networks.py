@@ -62,11 +62,8 @@ def draw_log(rng: np.random.Generator, low: float, high: float) -> float:
     return float(math.exp(rng.uniform(math.log(low), math.log(high))))
 
 
-def draw_network(profile: Profile, number: int, private_share: float) -> Network:
-    """The network with this number among those that resemble the profile's.
-
-    It has a privacy limit with the probability `private_share`, if the profile allows one.
-    """
+def draw_network(profile: Profile, number: int) -> Network:
+    """The network with this number among those that resemble the profile's."""
     rng = np.random.default_rng([number, profile.num_stages])
     lossy = RULES[number % len(RULES)]
     changed = _vary_stages(profile, rng)
@@ -80,7 +77,7 @@ def draw_network(profile: Profile, number: int, private_share: float) -> Network
     similarities = changed.variants[changed.full_variant].reconstruction_ssim[1:-1]
     max_similarity = (
         min(0.999, float(rng.choice(similarities)) + 1e-3)
-        if similarities and rng.random() < private_share
+        if similarities and rng.random() < 0.3
         else 1.0
     )
     has_video = max_similarity == 1 and rng.random() < VIDEO_SHARE

@@ -49,7 +49,8 @@ SOFT_SLO_SHARE = 0.5
 """Every site has a soft SLO, but requests may have hard deadlines of their own."""
 HOT_DEVICE_SHARE, HOT_EDGE_SHARE, WAKE_UP_SHARE = 0.2, 0.05, 0.15
 """The shares of the scenarios with thermal throttling, and with a radio that delays messages."""
-MAX_MISS = 300
+DEAR_MISS_SHARE, MAX_MISS = 0.4, 300
+"""This share of the objectives has a miss weight up to MAX_MISS, as under an on-time goal."""
 BUDGET_SHARE = 0.12
 """The share of the objectives with the price of a traffic budget, and with that of an energy one.
 
@@ -63,23 +64,13 @@ MAX_STEPS, MAX_STEPS_SLOW = 3200, 160
 """The requests of all devices in an episode, in the compiled and in the event-driven simulator."""
 MIN_DEADLINES = 4
 """An episode lasts at least so many deadlines, so that an overload shows."""
+SATURATED_SHARE = 0.5
+"""The share of the scenarios whose load is near their capacity.
+
+There a wrong decision costs other requests most.
+"""
 MAX_LOAD = 2.0
 """No scenario has a higher mean load, relative to what its cheapest actions can serve."""
-
-
-class Mix(NamedTuple):
-    """The shares of the scenarios with the traits that make a wrong decision expensive."""
-
-    private_share: float
-    dear_miss_share: float
-    """These have a miss weight up to MAX_MISS, as under an on-time goal."""
-    saturated_share: float
-    saturated_loads: tuple[float, float]
-    """The range of the load of those, relative to their capacity."""
-
-
-USUAL_MIX = Mix(0.3, 0.4, saturated_share=0.5, saturated_loads=(0.45, 1.05))
-HARD_MIX = Mix(0.6, 0.7, saturated_share=1.0, saturated_loads=(0.7, 1.5))
 
 
 class SampledScenario(NamedTuple):
@@ -110,34 +101,31 @@ def write_uplinks(folder: Path, path: Path) -> TraceRate:
 
 
 def draw_scenarios(
-    profiles: Sequence[Profile],
-    first_seed: int,
-    measured: TraceRate | None = None,
-    mix: Mix = USUAL_MIX,
+    profiles: Sequence[Profile], first_seed: int, measured: TraceRate | None = None
 ) -> Iterator[SampledScenario]:
     """Draw endless scenarios that have more than one action, each from the next seed.
 
     Some replay the `measured` uplinks, at another scale.
     """
     for seed in itertools.count(first_seed):
-        network = draw_network(profiles[seed % len(profiles)], seed, mix.private_share)
+        network = draw_network(profiles[seed % len(profiles)], seed)
         if len(network.decisions) > 1:
-            yield draw_scenario(network, np.random.default_rng(seed), measured, mix)
+            yield draw_scenario(network, np.random.default_rng(seed), measured)
 
 
 def draw_scenario(
-    network: Network, rng: np.random.Generator, measured: TraceRate | None, mix: Mix
+    network: Network, rng: np.random.Generator, measured: TraceRate | None = None
 ) -> SampledScenario:
     """A random scenario for a network, in which some action can meet the deadline and the load."""
     num_devices = int(draw_log(rng, 2, MAX_DEVICES)) if rng.random() < FLEET_SHARE else 1
     has_soft_slo = rng.random() < SOFT_SLO_SHARE
     max_batch = 8 if rng.random() < BATCHING_SHARE else 1
-    loads = mix.saturated_loads if rng.random() < mix.saturated_share else None
+    is_saturated = rng.random() < SATURATED_SHARE
     if max_batch > 1 or network.lossy.agreement:
         num_devices = min(num_devices, 4)
 
     while True:
-        scenario, profile = _draw_machines(network, num_devices, max_batch, rng, measured, mix=mix)
+        scenario, profile = _draw_machines(network, num_devices, max_batch, rng, measured)
         scenario = replace(
             scenario,
             topology=_draw_wake_up(_draw_heat(scenario, rng), scenario.workload.deadline_s, rng),
@@ -147,7 +135,7 @@ def draw_scenario(
             problem = SampledScenario(*pair(scenario, profile), network.decisions)
         except InvalidConfig:  # no decision can meet the deadline
             continue
-        if (workload := _draw_load(problem, rng, loads)) is not None:
+        if (workload := _draw_load(problem, rng, is_saturated=is_saturated)) is not None:
             return problem._replace(scenario=replace(problem.scenario, workload=workload))
 
 
@@ -157,8 +145,6 @@ def _draw_machines(
     max_batch: int,
     rng: np.random.Generator,
     measured: TraceRate | None,
-    *,
-    mix: Mix,
 ) -> tuple[Scenario, Profile]:
     """Draw a scenario without its load.
 
@@ -227,7 +213,7 @@ def _draw_machines(
             calm_s=deadline_s * draw_log(rng, 1.5, 12),
             burst_s=deadline_s * draw_log(rng, 1, 6),
         ),
-        objective=_draw_objective(deadline_s, device_s, input_bytes, rng, mix),
+        objective=_draw_objective(deadline_s, device_s, input_bytes, rng),
     )
     overheads = Overheads(
         base_s=trip_s * draw_log(rng, 0.001, 0.08), uplink_s=trip_s * draw_log(rng, 0.001, 0.05)
@@ -301,12 +287,12 @@ def _draw_uplink(
 
 
 def _draw_objective(
-    deadline_s: float, device_s: float, input_bytes: float, rng: np.random.Generator, mix: Mix
+    deadline_s: float, device_s: float, input_bytes: float, rng: np.random.Generator
 ) -> Objective:
     """The owner's weights, plus the prices at which the goals of a device may settle."""
     weights = _draw_weights(deadline_s, device_s, input_bytes, rng)
     miss_cost = price_miss(weights, deadline_s)
-    if rng.random() < mix.dear_miss_share:
+    if rng.random() < DEAR_MISS_SHARE:
         weights = replace(weights, miss=draw_log(rng, 1, MAX_MISS))
     if rng.random() < BUDGET_SHARE:
         per_byte = miss_cost * draw_log(rng, 0.01, 0.5) / input_bytes
@@ -345,9 +331,9 @@ def _draw_energy_weight(rng: np.random.Generator) -> float:
 
 
 def _draw_load(
-    problem: SampledScenario, rng: np.random.Generator, loads: tuple[float, float] | None
+    problem: SampledScenario, rng: np.random.Generator, *, is_saturated: bool
 ) -> WorkloadConfig | None:
-    """Arrivals for several deadlines. `loads` is the range of a saturated scenario's load.
+    """Arrivals for several deadlines.
 
     The result is None if the scenario cannot serve them, or if an episode would be too long.
     """
@@ -360,8 +346,8 @@ def _draw_load(
 
     is_even = scenario.workload.inputs.video is not None or rng.random() < EVEN_SHARE
     burst_factor = 1.0 if is_even or rng.random() < 0.3 else draw_log(rng, 1, 4)
-    if loads is not None:
-        rate_per_s = capacity_per_s * rng.uniform(*loads) / math.sqrt(burst_factor)
+    if is_saturated:
+        rate_per_s = capacity_per_s * rng.uniform(0.45, 1.05) / math.sqrt(burst_factor)
     elif rng.random() < 0.6:
         rate_per_s = capacity_per_s * draw_log(rng, 0.15, 1.5)
     else:

@@ -216,31 +216,28 @@ def test_state_fields_by_hand() -> None:
         assert state[STATE[name]] == pytest.approx(value, abs=1e-5), name
 
 
-def test_no_feature_depends_on_the_heuristics_factors_or_on_the_usual_deadline() -> None:
+def test_no_feature_depends_on_the_heuristics_factors() -> None:
+    raw = states(100, seed=5)
+    tuned = Encoder(msgspec.structs.replace(MODEL, queue_factors=(9.0, 0.0, 90.0)))
+    np.testing.assert_equal(tuned.encode(raw), ENCODER.encode(raw))
+
+
+def test_features_that_are_not_needed_stay_zero_and_change_no_other() -> None:
+    raw = states(100, seed=5)
+    *needed, _, _ = CANDIDATE
+    whole, fewer = ENCODER.encode(raw), Encoder(MODEL, needed).encode(raw)
+    np.testing.assert_array_equal(fewer.state, whole.state)
+    np.testing.assert_array_equal(fewer.candidates[:, :, :-2], whole.candidates[:, :, :-2])
+    assert not fewer.candidates[:, :, -2:].any()
+
+
+def test_only_the_heuristics_price_depends_on_the_usual_deadline() -> None:
     raw = states(100, seed=5)
     features = ENCODER.encode(raw)
-    other = Encoder(
-        msgspec.structs.replace(MODEL, queue_factors=(9.0, 0.0, 90.0), deadline_s=7.0)
-    ).encode(raw)
+    other = Encoder(msgspec.structs.replace(MODEL, deadline_s=7.0)).encode(raw)
     np.testing.assert_allclose(other.state, features.state, rtol=1e-4, atol=1e-5)
-    np.testing.assert_allclose(other.candidates, features.candidates, rtol=1e-4, atol=1e-5)
-
-
-def test_the_bottleneck_is_the_busiest_of_device_edge_and_uplink() -> None:
-    candidates = ENCODER.encode(states(100, seed=5)).candidates
-    loads = candidates[:, :, [CANDIDATE[f"{name}_load"] for name in ("device", "edge", "uplink")]]
-    assert set(loads.argmax(axis=2).ravel()) == {0, 1, 2}
-    np.testing.assert_array_equal(candidates[:, :, CANDIDATE["bottleneck_load"]], loads.max(axis=2))
-
-
-def test_the_price_of_a_miss_changes_the_cheapest_candidate_but_not_the_cheapest_on_time() -> None:
-    raw = states(300, seed=5)
-    objective = msgspec.structs.replace(MODEL.objective, miss=50 * MODEL.objective.miss)
-    dear = Encoder(msgspec.structs.replace(MODEL, objective=objective))
-    least, least_if_dear = (each.encode(raw).candidates.argmin(axis=1) for each in (ENCODER, dear))
-    same_shares = (least == least_if_dear).mean(axis=0)
-    assert same_shares[CANDIDATE["extra_cost"]] < 0.95
-    assert same_shares[CANDIDATE["extra_on_time_cost"]] > 0.99  # rounding can break a tie
+    differs = ~np.isclose(other.candidates, features.candidates, rtol=1e-4, atol=1e-5)
+    assert differs.any(axis=(0, 1)).nonzero()[0].tolist() == [CANDIDATE["queue_regret"]]
 
 
 @pytest.mark.parametrize(

@@ -12,6 +12,7 @@ import numpy as np
 from msgspec.structs import replace
 
 from drlctl.agents.learned.bundle import Bundle, pack_bundle
+from drlctl.agents.learned.network import NO_LOG_PRICE
 from drlctl.controller.candidate import LoadedRelease
 from drlctl.controller.metrics import Metrics
 from drlctl.controller.recorder import Recorder
@@ -19,6 +20,7 @@ from drlctl.controller.roster import Sender
 from drlctl.controller.supervisor import Supervisor
 from drlctl.envs.cost.action_set import build_action_set_costs
 from drlctl.envs.cost.model import CostModel
+from drlctl.envs.features.encoder import CANDIDATE
 from drlctl.envs.pairing import ProfiledScenario
 from drlctl.envs.scenario import Scenario, TrainingConfig
 from drlctl.policy.device_policy import RunningPolicy
@@ -99,8 +101,9 @@ def heuristic_bundle(
     made_at: str = "2020-01-01T00:00:00+00:00",
     scenario: str = "congested",
 ) -> Bundle:
-    """A bundle that mostly takes the cheapest decision."""
+    """A bundle that mostly takes the cheapest decision, whatever the heuristic's price is."""
     bundle = make_bundle(cost_model=cost_model or true_model(), scale=0.0)
+    bundle.arrays["output_bias"][CANDIDATE["queue_regret"]] = NO_LOG_PRICE
     provenance = replace(bundle.manifest.provenance, created_at=made_at, scenario=scenario)
     return pack_bundle(replace(bundle, manifest=replace(bundle.manifest, provenance=provenance)))
 
