@@ -118,9 +118,7 @@ def __getattr__(name: str) -> Any:
     for module, names in _MODULES.items():
         if name in names:
             return getattr(importlib.import_module(module), name)
-
-    successor = "; it is now InferenceResponse" if name == "Answer" else ""
-    raise AttributeError(f"module {__name__!r} has no attribute {name!r}{successor}")
+    raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
 
 
 def __dir__() -> list[str]:

@@ -37,7 +37,6 @@ from drlctl.experiments.studies.reports import write_report
 from drlctl.operate.local_site import launch_site
 from drlctl.policy.model_policy import ModelPolicy
 from drlctl.runtime.config.parsing import decode_config
-from drlctl.runtime.errors import InvalidConfig
 from drlctl.runtime.host.extras import is_installed, require
 from drlctl.runtime.host.platforms import require_posix
 from drlctl.runtime.host.progress import ignore_progress
@@ -84,9 +83,6 @@ def add_model(target: str | Path, **options: Any) -> str:
         >>> drlctl.add_model("classifier.onnx", name="colours", preprocess="0-1")
         'colours'
     """
-    if "unlabelled" in options:
-        raise InvalidConfig("the option `unlabelled` of add_model is now `samples`")
-
     given_names = list(options)
     settings = {name: options.pop(name) for name in Settings.__struct_fields__ if name in options}
     plain = msgspec.to_builtins(options | {"settings": settings}, enc_hook=os.fspath)

@@ -53,42 +53,12 @@ GROUPS = {
     "Train and evaluate": (train, evaluate, profile, fit, study),
 }
 """Heading in `drlctl --help` -> modules of its commands."""
-RENAMED_OPTIONS = {
-    "--trial": "--canary",
-    "--no-trial": "--no-canary",
-    "--answer": "--prediction-type",
-    "--unlabelled": "--samples",
-}
-"""Options of earlier versions, and their successors."""
-NOW_ARGUMENTS = ("--model", "--scenario")
-"""Options of earlier versions that most commands now take as arguments."""
-RENAMED_COMMANDS = {
-    "install": "doctor --install EXTRA",
-    "move": "release --move SOURCE TARGET",
-    "remove": "token revoke --member NAME",
-    "report": "evaluate --report RUN",
-}
-"""Commands of earlier versions, and their successors."""
 SERVERS = ("join", "serve", "cameras", "frigate")
 """Commands that serve in their own process, and have a log in place of progress."""
 
 
 class Commands(TyperGroup):
     """All commands. An exception that one raises becomes a message and an exit code."""
-
-    def parse_args(self, ctx: Any, args: list[str]) -> list[str]:
-        """Refuse a renamed option of any command, and name its successor."""
-        for word in args:
-            option = word.partition("=")[0]
-            if option in RENAMED_OPTIONS:
-                ctx.fail(f"{option} is now {RENAMED_OPTIONS[option]}")
-        return super().parse_args(ctx, args)
-
-    def resolve_command(self, ctx: Any, args: list[str]) -> Any:
-        """Find the command. Refuse a renamed one, and name its successor."""
-        if args[0] in RENAMED_COMMANDS and not ctx.resilient_parsing:
-            ctx.fail(f"`drlctl {args[0]}` is now `drlctl {RENAMED_COMMANDS[args[0]]}`")
-        return super().resolve_command(ctx, args)
 
     def invoke(self, ctx: Any) -> Any:
         """Run the command. `ctx` is typer's context."""
@@ -113,18 +83,10 @@ class Commands(TyperGroup):
 
 
 class Command(TyperCommand):
-    """A command that names the successors of its old options.
-
-    It accepts `--site=FOLDER` even if --site is a flag and FOLDER an argument.
-    """
+    """A command that accepts `--site=FOLDER` even if --site is a flag and FOLDER an argument."""
 
     def parse_args(self, ctx: Any, args: list[str]) -> list[str]:
         """Parse the words of the command line. `ctx` is typer's context."""
-        takes_targets = any(parameter.name in ("targets", "models") for parameter in self.params)
-        for option in (word.partition("=")[0] for word in args):
-            if takes_targets and option in NOW_ARGUMENTS:
-                ctx.fail(f"{option} is now an argument: {ctx.command_path} {option[2:].upper()}")
-
         has_site_flag = any(
             "--site" in parameter.opts and getattr(parameter, "is_flag", False)
             for parameter in self.params

@@ -16,9 +16,8 @@ from drlctl.envs.job_config import JobConfig, check_beside
 from drlctl.envs.lossy import (
     DEFAULT_CODECS,
     LossyConfig,
-    refuse_renamed_keys,
-    translate_renamed_keys,
 )
+from drlctl.envs.migrations import migrate_scenario
 from drlctl.envs.objective import Objective
 from drlctl.envs.workload import BackgroundConfig, WorkloadConfig, compute_mean_rate_per_s
 from drlctl.runtime.artifacts.losses import CONFIDENT_EXITS, Allowance
@@ -579,7 +578,7 @@ def load_scenario(
 def _load_file(path: Path, allowed: Sequence[str], extending: Sequence[Path]) -> Scenario:
     """Load a user's file. `extending` are the files that have led to it, in their order."""
     origin = str(path)
-    own_tables = translate_renamed_keys(load_toml(path))
+    own_tables = migrate_scenario(load_toml(path))
     name = own_tables.get("extends")
     if isinstance(name, str) and name.endswith(".toml"):
         base = _load_base(name, path, allowed, extending)
@@ -682,14 +681,13 @@ def encode_scenario(scenario: Scenario) -> dict[str, Any]:
 
 def decode_scenario(tables: dict[str, Any], origin: str) -> Scenario:
     """The scenario in the tables of a file. Raises InvalidConfig."""
-    refuse_renamed_keys(tables, origin)
     if "fixed_keys" in tables:
         raise InvalidConfig(f"{origin}: fixed_keys is not a setting; remove it")
     return decode_config(tables, Scenario, origin)
 
 
 def _load_tables(path: Path) -> dict[str, Any]:
-    return extend_tables(translate_renamed_keys(load_toml(path)), str(path))
+    return extend_tables(migrate_scenario(load_toml(path)), str(path))
 
 
 def _load_shipped(name: str) -> dict[str, Any]:

@@ -199,10 +199,6 @@ class NotStored(SystemFailure):
     """A file does not fit on this host's disk, or into the space allowed for such files."""
 
 
-RENAMED = {"answer": "prediction_type", "generalist": "pretrained"}
-"""The successors of names from version 0.3.0 that do not resemble them, for errors to suggest."""
-
-
 def describe_unknown_name(kind: str, name: str, known: Iterable[str]) -> str:
     """The error message for a name that does not exist.
 
@@ -223,10 +219,7 @@ def find_similar_name(name: str, known: Iterable[str], at_least: float = 0.6) ->
     """
     from difflib import get_close_matches  # errors are rare
 
-    names = list(known)
-    if RENAMED.get(name) in names:
-        return RENAMED[name]
-    return next(iter(get_close_matches(name, names, n=1, cutoff=at_least)), "")
+    return next(iter(get_close_matches(name, list(known), n=1, cutoff=at_least)), "")
 
 
 def describe_error(error: Exception) -> str:

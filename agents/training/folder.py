@@ -22,7 +22,8 @@ from typing import Any
 import msgspec
 
 from drlctl.agents.training.configs import Algorithm, DQNConfig, PPOConfig
-from drlctl.envs.lossy import DEFAULT_CODECS, translate_renamed_keys
+from drlctl.envs.lossy import DEFAULT_CODECS
+from drlctl.envs.migrations import migrate_scenario
 from drlctl.envs.scenario import Scenario, decode_scenario, redact_scenario
 from drlctl.runtime.errors import InvalidInput
 from drlctl.runtime.storage.files import read_json, write_atomically, write_json
@@ -85,7 +86,7 @@ def began_with_hard_deadlines(path: Path) -> bool:
 
 
 def _decode_stored_scenario(stored: dict[str, Any], path: Path) -> Scenario:
-    tables = translate_renamed_keys(stored.get("scenario", {}))
+    tables = migrate_scenario(stored.get("scenario", {}))
     tables.pop("fixed_keys", None)  # they no longer matter, because the scenario is stretched
     return decode_scenario(tables, str(path))
 

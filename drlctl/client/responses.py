@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from functools import lru_cache
-from typing import TYPE_CHECKING, NoReturn
 
 import msgspec
 import numpy as np
@@ -132,12 +131,6 @@ class InferenceResponse(msgspec.Struct, frozen=True, kw_only=True, eq=False):
 
     `tensors` then has a row for each text, with zeros where a text has fewer tokens than others.
     """
-
-    if not TYPE_CHECKING:  # type checkers would accept any attribute
-
-        def __getattr__(self, name: str) -> NoReturn:
-            successor = "; it is now 'prediction'" if name == "answer" else ""
-            raise AttributeError(f"an InferenceResponse has no attribute {name!r}{successor}")
 
     def __repr__(self) -> str:
         found = self.classes or self.objects

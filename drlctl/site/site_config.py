@@ -20,7 +20,7 @@ import msgspec
 import tomli_w
 from msgspec.structs import replace
 
-from drlctl.envs.lossy import translate_renamed_keys
+from drlctl.envs.migrations import migrate_scenario
 from drlctl.envs.scenario import Scenario, decode_scenario, extend_tables, merge_tables
 from drlctl.runtime.config.parsing import list_named_files, parse_setting
 from drlctl.runtime.core.policy import RequestLimits
@@ -292,7 +292,7 @@ def check_no_files(before: str, after: str) -> None:
 
 def _parse_tables(text: str) -> Tables:
     try:
-        return BASE | translate_renamed_keys(tomllib.loads(text))
+        return BASE | migrate_scenario(tomllib.loads(text))
     except (ValueError, RecursionError) as exc:
         raise InvalidConfig(f"the site's configuration is not valid TOML: {exc}") from exc
 

@@ -85,7 +85,7 @@ def decode_config[T](data: dict[str, Any], kind: type[T], origin: str) -> T:
 
 
 def _normalise(key: str, value: Any) -> Any:
-    """The value with numbers for texts like `300ms`, and without keys of removed features.
+    """The value with numbers for texts like `300ms`.
 
     A network's `arguments` stay as they are.
     """
@@ -94,30 +94,8 @@ def _normalise(key: str, value: Any) -> Any:
     if isinstance(value, list):
         return [_normalise(key, item) if isinstance(item, dict) else item for item in value]
     if isinstance(value, dict) and key != "arguments":
-        return {
-            name: _normalise(name, item)
-            for name, item in value.items()
-            if not _is_retired(name, item)
-        }
+        return {name: _normalise(name, item) for name, item in value.items()}
     return value
-
-
-def _is_retired(key: str, value: object) -> bool:
-    """Whether this is the key of a removed feature, turned off.
-
-    Earlier versions wrote such keys into the scenario of every run.
-    """
-    if key in ("transfer", "subjects", "root_fraction", "relevance"):
-        return not value
-    if key == "neighbour" and isinstance(value, dict):
-        return value.get("emulated") is False
-    if key == "changed_answers" and value is not None:
-        raise msgspec.ValidationError(
-            "goals.changed_answers is gone; give --degrade, or name techniques in lossy.always"
-        )
-
-    keys = ("changed_answers", "difficulty", "handover", "distribute", "model_memory_bytes")
-    return key in keys and (value is False or value is None)
 
 
 COMPARISONS: dict[str, Callable[[float, float], bool]] = {

@@ -8,7 +8,6 @@ import msgspec
 import pytest
 
 from drlctl.envs.inputs import InputsConfig
-from drlctl.envs.lossy import translate_renamed_keys
 from drlctl.envs.scenario import Scenario, list_shipped_scenarios, load_scenario
 from drlctl.envs.simulation.calibration import make_calibration_scenario
 from drlctl.runtime.config.parsing import decode_config
@@ -16,7 +15,7 @@ from drlctl.runtime.core.topology import TierConfig, Topology
 from drlctl.runtime.errors import InvalidConfig, NotAllowed
 from drlctl.runtime.inference.cache import CacheConfig
 from drlctl.runtime.inference.filter import FilterConfig
-from drlctl.runtime.messages import DataSpec, NetworkSpec
+from drlctl.runtime.messages import DataSpec
 from drlctl.runtime.models.datasets import BUILT_IN
 from drlctl.runtime.transport.link_rates import ConstantRate, TraceRate
 
@@ -123,18 +122,6 @@ def test_infinities_and_nan_are_refused(tmp_path: Path, number: str) -> None:
         load_scenario(tmp_path / "mine.toml")
 
 
-def test_scenarios_of_earlier_versions_may_say_that_they_predict_no_difficulty() -> None:
-    assert translate_renamed_keys({"name": "any", "techniques": {"difficulty": False}}) == {
-        "name": "any"
-    }
-    with pytest.raises(InvalidConfig, match="unknown field `techniques`"):
-        decode_config(
-            translate_renamed_keys({"name": "any", "techniques": {"difficulty": True}}),
-            Scenario,
-            "test",
-        )
-
-
 def test_the_default_digest_stays_the_same() -> None:
     """The digest of a default topology stays the same across versions."""
     assert (
@@ -154,30 +141,6 @@ def test_more_edges_need_no_other_profile() -> None:
     scenario = Scenario(name="any", topology=Topology(num_edges=3))
     assert scenario.hash_topology() == Scenario(name="any").hash_topology()
     assert make_calibration_scenario(scenario).topology == Topology()
-
-
-def test_retired_keys_are_read_only_with_their_feature_off(tmp_path: Path) -> None:
-    """The scenarios in older run folders have them."""
-    path = tmp_path / "scenario.toml"
-    path.write_text(
-        'name = "old"\n[topology]\ndistribute = false\n[topology.neighbour]\nemulated = false\n'
-        "delay_s = 0.0\n"
-    )
-    assert load_scenario(path).topology == Topology()
-    for setting in (
-        "distribute=true",
-        "neighbour.delay_s=0.1",
-        "edge.handover.margin_s=1",
-        "edge.model_memory_bytes=1",
-    ):
-        with pytest.raises(InvalidConfig, match="unknown field"):
-            load_scenario(path, settings=[f"topology.{setting}"])
-
-
-def test_an_argument_of_a_network_may_have_the_name_of_a_retired_key() -> None:
-    assert decode_config({"arguments": {"transfer": False}}, NetworkSpec, "a test").arguments == {
-        "transfer": False
-    }
 
 
 def test_a_scenario_says_how_its_inputs_repeat() -> None:

@@ -7,8 +7,6 @@ from typing import NamedTuple
 
 import msgspec
 
-from drlctl.runtime.errors import RENAMED
-
 OPTION = "option"
 ASSUMED = "assumed"
 
@@ -76,4 +74,5 @@ def merge(sources: Sequence[Source]) -> tuple[Settings, dict[str, str]]:
 
 def update_origins(origins: dict[str, str]) -> dict[str, str]:
     """Stored origins, under the present names of their settings."""
-    return {RENAMED.get(name, name): origin for name, origin in origins.items()}
+    renamed = {"answer": "prediction_type"}
+    return {renamed.get(name, name): origin for name, origin in origins.items()}

@@ -192,7 +192,7 @@ def test_the_advice_for_a_site_of_version_0_2_0_works(site: Path) -> None:
         DrlctlError, match=r"`drlctl models add`, and then .* one `drlctl release --no-canary`"
     ):
         start_controller(site)
-    with pytest.raises(DrlctlError, match="changed_answers is gone"):
+    with pytest.raises(DrlctlError, match="unknown field `changed_answers`"):
         publish(site, [MODEL])
     publish(site, [MODEL], mode="direct", settings=["goals.changed_answers="])
     assert start_controller(site)["net"].name == "pretrained"

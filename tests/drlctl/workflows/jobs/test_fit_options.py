@@ -43,7 +43,6 @@ data = { num_clients = 2, partition = "iid" }
         ),
         (("--set=workload.rate_per_s=3",), "leave out workload.rate_per_s"),
         (("--no-canary",), "only with --release"),
-        (("--no-trial",), "--no-trial is now --no-canary"),
     ],
 )
 def test_an_option_without_effect_is_refused(
