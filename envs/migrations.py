@@ -12,8 +12,8 @@ from drlctl.runtime.artifacts.losses import ALL_TECHNIQUES, CONFIDENT_EXITS, DEF
 from drlctl.runtime.models.spec.zoo import ZOO
 
 RETIRED_KEYS = (
-    "changed_answers", "difficulty", "distribute", "handover", "model_memory_bytes", "relevance",
-    "root_fraction", "subjects", "transfer",
+    "difficulty", "distribute", "handover", "model_memory_bytes", "relevance", "root_fraction",
+    "subjects", "transfer",
 )  # fmt: skip
 """The keys of removed features, which were stored even if the feature was off."""
 TABLES_OF_RETIRED_KEYS = ("fit", "techniques", "topology")
@@ -29,7 +29,7 @@ def migrate_scenario(tables: dict[str, Any]) -> dict[str, Any]:
         name: dict(table) if isinstance(table, dict) else table for name, table in tables.items()
     }
     for name in TABLES_OF_RETIRED_KEYS & tables.keys():
-        tables[name] = _drop_retired(tables[name])
+        tables[name] = drop_retired_keys(tables[name])
     _translate_inputs(tables)
     lossy = _take_lossy_settings(tables)
     _translate_codecs(tables)
@@ -42,7 +42,7 @@ def migrate_scenario(tables: dict[str, Any]) -> dict[str, Any]:
     return tables
 
 
-def _drop_retired(table: Any) -> Any:
+def drop_retired_keys(table: Any) -> Any:
     """A table and those inside it, without the keys of removed features that are off.
 
     A network's `arguments` are its author's, and stay.
@@ -50,15 +50,15 @@ def _drop_retired(table: Any) -> Any:
     if not isinstance(table, dict):
         return table
     return {
-        key: value if key == "arguments" else _drop_retired(value)
+        key: value if key == "arguments" else drop_retired_keys(value)
         for key, value in table.items()
         if not _is_retired(key, value)
     }
 
 
 def _is_retired(key: str, value: object) -> bool:
-    if key == "neighbour" and isinstance(value, dict):  # the link between two edges
-        return value.get("emulated") is False
+    if isinstance(value, dict):  # even an empty table turns its feature on
+        return key == "neighbour" and value.get("emulated") is False
     return key in RETIRED_KEYS and not value
 
 

@@ -13,10 +13,7 @@ import msgspec
 from msgspec.structs import asdict, replace
 
 from drlctl.envs.job_config import JobConfig, check_beside
-from drlctl.envs.lossy import (
-    DEFAULT_CODECS,
-    LossyConfig,
-)
+from drlctl.envs.lossy import DEFAULT_CODECS, LossyConfig
 from drlctl.envs.migrations import migrate_scenario
 from drlctl.envs.objective import Objective
 from drlctl.envs.workload import BackgroundConfig, WorkloadConfig, compute_mean_rate_per_s

@@ -9,8 +9,10 @@ import pytest
 
 from drlctl.envs.migrations import migrate_scenario
 from drlctl.envs.scenario import load_scenario
+from drlctl.experiments.results.runs import JOBS_NAME, RunFolder
 from drlctl.runtime.errors import InvalidConfig
 from drlctl.site.site_config import apply_settings, parse_site_config
+from drlctl.workflows.jobs.fitting import read_jobs
 
 
 @pytest.mark.parametrize(
@@ -82,6 +84,7 @@ def test_a_removed_feature_that_is_off_is_read_from_a_file_or_release_but_is_no_
         "topology.distribute = true",
         "topology.neighbour.delay_s = 0.1",
         "topology.edge.handover.margin_s = 1",
+        "topology.edge.handover = {}",
         "topology.edge.model_memory_bytes = 1",
         "techniques.difficulty = true",
         "objective.relevance = 0",
@@ -99,3 +102,9 @@ def test_a_file_may_not_have_a_removed_feature_on_or_its_key_in_another_table(
 def test_an_argument_of_a_network_may_have_the_name_of_a_retired_key() -> None:
     tables = {"fit": {"network": {"arguments": {"transfer": False}}}}
     assert migrate_scenario(tables) == tables
+
+
+def test_the_jobs_of_an_old_run_open_with_the_keys_of_removed_features(tmp_path: Path) -> None:
+    data = '{"subjects": [], "root_fraction": 0.0}'
+    (tmp_path / JOBS_NAME).write_text(f'[{{"rounds": 7, "transfer": null, "data": {data}}}]')
+    assert [job.rounds for job in read_jobs(RunFolder(tmp_path))] == [7]

@@ -18,6 +18,7 @@ import numpy as np
 from msgspec.structs import replace
 
 from drlctl.console.output import ProgressLine, note
+from drlctl.envs.migrations import drop_retired_keys
 from drlctl.envs.scenario import Scenario
 from drlctl.experiments.results.runs import JOBS_NAME, RunFolder, create_run, lock_run, open_run
 from drlctl.experiments.studies.fit.run import FitLedger, FitRun
@@ -172,7 +173,7 @@ def read_jobs(folder: RunFolder) -> list[FitJob]:
     """
     path = folder.path / JOBS_NAME
     return [
-        decode_config(job, FitJob, str(path))
+        decode_config(drop_retired_keys(job), FitJob, str(path))
         for job in read_json(path, list[dict[str, Any]], "the jobs of a run of `drlctl fit`")
     ]
 
