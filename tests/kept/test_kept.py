@@ -42,7 +42,7 @@ LASTING = sorted(path.parent for path in KEPT.glob("*/settings.json"))
 """The versions whose sites survive every upgrade: 0.3.0 and all later ones."""
 EVERY_LASTING_VERSION = pytest.mark.parametrize("folder", LASTING, ids=lambda folder: folder.name)
 CHANGED_DEFAULTS = {"0.3.0": (".threads", ".batching.max_batch")}
-"""Version -> the ends of the keys that have other defaults now. The page on upgrading must name them."""
+"""Version -> the ends of the keys that have other defaults now. upgrading.md must name them."""
 ADVICE = (
     "only add to messages and files (CONTRIBUTING.md); if this version is not released yet, run"
     " `make kept`"
