@@ -49,7 +49,7 @@ def test_files_take_units() -> None:
         ("--set workload.rate_per_s=5ms", "Expected `float`"),
         ("--set goals.deadline=1", "did you mean 'workload.deadline_s'"),
         ("--set agreement=0.9", "did you mean 'lossy.agreement'"),
-        ("--set goals.degrade=true", "replaced by lossy.under_pressure"),
+        ("--set goals.degrade=true", "unknown field `degrade`"),
     ],
 )
 def test_a_value_that_cannot_work_is_refused(
