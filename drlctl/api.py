@@ -10,11 +10,13 @@ from typing import TYPE_CHECKING, Any
 
 import msgspec
 
+from drlctl.agents.device.model_policy import ModelPolicy
 from drlctl.agents.heuristics.queue_price import QueuePrice
 from drlctl.agents.learned.bundle import load_bundle
 from drlctl.agents.learned.policy import BundlePolicy
 from drlctl.agents.own_policies import OwnPolicy
 from drlctl.agents.policy import Policy
+from drlctl.agents.rollout import run_episode
 from drlctl.agents.training.configs import Algorithm
 from drlctl.client.client import Client
 from drlctl.envs.cost.model import build_cost_model
@@ -23,33 +25,31 @@ from drlctl.envs.make import AnyProfile, AnyScenario, resolve
 from drlctl.envs.objective import OwnPrice
 from drlctl.envs.scenario import Scenario, load_scenario
 from drlctl.envs.simulation.event_driven.system import EventSystem
+from drlctl.experiments.compare.make_records import Annotator, RecordSources
+from drlctl.experiments.compare.own_price import CheckedPrice
+from drlctl.experiments.compare.policies import LEARNED
+from drlctl.experiments.compare.report.comparison import summarise_run
+from drlctl.experiments.compare.report.simulated import SPLIT
+from drlctl.experiments.compare.report.summary import Summary
+from drlctl.experiments.compare.report.sweep import read_sweep
+from drlctl.experiments.compare.simulation import (
+    SimulatedPart,
+    check_bundles,
+    evaluate_simulated,
+    make_part_policies,
+)
+from drlctl.experiments.compare.sweep import evaluate_sweep
 from drlctl.experiments.results.records import Record
 from drlctl.experiments.results.runs import open_run
-from drlctl.experiments.running.make_records import Annotator, RecordSources
-from drlctl.experiments.running.own_price import CheckedPrice
-from drlctl.experiments.running.rollout import run_episode
 from drlctl.experiments.studies.fit.run import FitRun
-from drlctl.experiments.studies.policies.comparison import summarise_run
-from drlctl.experiments.studies.policies.simulated import SPLIT
-from drlctl.experiments.studies.policies.summary import Summary
-from drlctl.experiments.studies.policies.sweep import read_sweep
 from drlctl.experiments.studies.reports import write_report
 from drlctl.operate.local_site import launch_site
-from drlctl.policy.model_policy import ModelPolicy
 from drlctl.runtime.config.parsing import decode_config
 from drlctl.runtime.host.extras import is_installed, require
 from drlctl.runtime.host.platforms import require_posix
 from drlctl.runtime.host.progress import ignore_progress
 from drlctl.runtime.models.spec.options import ModelOptions
 from drlctl.runtime.models.spec.settings import Settings
-from drlctl.workflows.comparison.policies import LEARNED
-from drlctl.workflows.comparison.simulation import (
-    SimulatedPart,
-    check_bundles,
-    evaluate_simulated,
-    make_part_policies,
-)
-from drlctl.workflows.comparison.sweep import evaluate_sweep
 from drlctl.workflows.environments import load_pair
 from drlctl.workflows.jobs import fitting
 from drlctl.workflows.modelling import building

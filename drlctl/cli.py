@@ -40,8 +40,8 @@ from drlctl.commands import (
     train,
     up,
 )
-from drlctl.console.exit_codes import report as report_error
-from drlctl.console.output import ProgressLine
+from drlctl.runtime.console.exit_codes import report as report_error
+from drlctl.runtime.console.output import ProgressLine
 from drlctl.runtime.host.advice import add_site, set_advised_machine, set_advised_site
 from drlctl.runtime.host.passwords import hide_passwords
 from drlctl.runtime.host.signals import Terminated, raise_on_signal

@@ -45,7 +45,7 @@ from benchmarks.serving.busy_site.machines import CGROUPS
 from benchmarks.serving.busy_site.quotas import set_quota
 from benchmarks.tables import Cell, Recorder
 from drlctl.operate.founding import issue_token
-from drlctl.operate.publishing import publish
+from drlctl.releases.publishing import publish
 from drlctl.runtime.messages import ANSWERED, StatusReport
 from drlctl.runtime.models.build import ensure_model
 from drlctl.runtime.transport.session import Session

@@ -21,11 +21,11 @@ from contextlib import ExitStack, contextmanager
 from pathlib import Path
 from typing import Any
 
+from drlctl.agents.device.model_policy import ModelPolicy
 from drlctl.agents.learned.bundle import Bundle
 from drlctl.envs.scenario import load_scenario
 from drlctl.operate.founding import issue_token, prepare_site
-from drlctl.operate.publishing import publish
-from drlctl.policy.model_policy import ModelPolicy
+from drlctl.releases.publishing import publish
 from drlctl.runtime.keys.keyring import Keyring
 from drlctl.runtime.messages import Tier
 from drlctl.runtime.transport.session import Session

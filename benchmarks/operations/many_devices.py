@@ -26,12 +26,12 @@ from msgspec.structs import replace
 from prometheus_client.parser import text_string_to_metric_families
 
 from benchmarks.performance.daemon import busy_observation
+from drlctl.agents.device.model_policy import ModelPolicy
+from drlctl.agents.device.pretrained import pack_pretrained_bundle
 from drlctl.agents.learned.bundle import Bundle
 from drlctl.envs.cost.model import CostModel
 from drlctl.operate.founding import prepare_site
 from drlctl.operate.local_site import find_free_port
-from drlctl.policy.model_policy import ModelPolicy
-from drlctl.policy.pretrained import pack_pretrained_bundle
 from drlctl.runtime import messages
 from drlctl.runtime.artifacts.release import Release, read_release
 from drlctl.runtime.host.child import Process

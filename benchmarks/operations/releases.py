@@ -37,8 +37,8 @@ import onnxruntime as ort
 from drlctl import AsyncClient
 from drlctl.operate.founding import prepare_node, prepare_site
 from drlctl.operate.local_site import find_free_port
-from drlctl.operate.publishing import publish
 from drlctl.operate.status import Questions, SystemStatus
+from drlctl.releases.publishing import publish
 from drlctl.runtime.artifacts.manifest import load_manifest
 from drlctl.runtime.artifacts.store import list_stored_files
 from drlctl.runtime.errors import DrlctlError

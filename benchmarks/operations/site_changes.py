@@ -23,7 +23,7 @@ import numpy as np
 
 from benchmarks.network.namespaces import Network, Site, become_device
 from benchmarks.operations.many_devices import DEVICES_IN_CONTEXT, SimulatedDevice
-from drlctl.operate.publishing import publish
+from drlctl.releases.publishing import publish
 from drlctl.runtime.artifacts.manifest import load_manifest
 from drlctl.runtime.artifacts.segments import list_files
 from drlctl.runtime.host.limits import allow_open_files

@@ -13,15 +13,15 @@ from pathlib import Path
 import numpy as np
 import psutil
 
+from drlctl.agents.device.device_policy import RunningPolicy
+from drlctl.agents.device.model_policy import ModelPolicy
+from drlctl.agents.device.named_policies import NamedPolicy, NamedPolicyProcess
 from drlctl.agents.learned.bundle import Bundle, BundleManifest, Provenance
 from drlctl.agents.learned.network import NetworkShape
 from drlctl.envs.cost.action_set import build_action_set, hash_decisions
 from drlctl.envs.cost.model import CostModel, build_cost_model
 from drlctl.envs.features.encoder import CANDIDATE_FIELDS, STATE_FIELDS, list_feature_names
 from drlctl.envs.scenario import load_scenario
-from drlctl.policy.device_policy import RunningPolicy
-from drlctl.policy.model_policy import ModelPolicy
-from drlctl.policy.named_policies import NamedPolicy, NamedPolicyProcess
 from drlctl.runtime.messages import LinkView, NodeView, Observation
 from drlctl.runtime.profiling.profile import load_profile
 

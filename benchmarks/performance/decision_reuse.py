@@ -19,8 +19,8 @@ from unittest.mock import patch
 from benchmarks.serving.sites.generator import draw_site
 from benchmarks.serving.sites.nodes import play_drlctl
 from benchmarks.tables import Recorder, Share
-from drlctl.policy.device_policy import RunningPolicy
-from drlctl.policy.stable_decisions import StableDecisions
+from drlctl.agents.device.device_policy import RunningPolicy
+from drlctl.agents.device.stable_decisions import StableDecisions
 from drlctl.runtime.core.device.precedents import Precedents
 from drlctl.runtime.core.device.request import DeviceRequest
 from drlctl.runtime.core.request import Attempt

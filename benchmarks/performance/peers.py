@@ -44,7 +44,7 @@ from scipy import stats
 
 from benchmarks.tables import Interval, Recorder
 from drlctl.operate.founding import prepare_node, prepare_site
-from drlctl.operate.publishing import publish
+from drlctl.releases.publishing import publish
 from drlctl.runtime.host.launcher import THREAD_VARIABLES
 from drlctl.runtime.host.limits import count_usable_cores
 from drlctl.runtime.messages import Tier

@@ -26,20 +26,20 @@ from drlctl.agents.learned.bundle import load_bundle
 from drlctl.agents.tuning.held_out import HeldOut
 from drlctl.agents.tuning.queue_factors import add_queue_factors
 from drlctl.agents.tuning.rules import simulate_fixed_costs
-from drlctl.console.output import ProgressLine
 from drlctl.envs.make import resolve
+from drlctl.experiments.compare.evaluate import adapt_for_evaluation
+from drlctl.experiments.compare.policies import LEARNED, get_default_simulated_names
+from drlctl.experiments.compare.report.simulated import FIRST_SEED, SPLIT, Simulated, simulate
+from drlctl.experiments.compare.report.summarise import summarise
+from drlctl.experiments.compare.report.summary import CLAIRVOYANT, PolicySummary, Summary
+from drlctl.experiments.compare.simulation import SimulatedPart, simulate_part
 from drlctl.experiments.results.columns import Results
 from drlctl.experiments.results.runs import create_run
-from drlctl.experiments.running.evaluate import adapt_for_evaluation
-from drlctl.experiments.studies.policies.simulated import FIRST_SEED, SPLIT, Simulated, simulate
-from drlctl.experiments.studies.policies.summarise import summarise
-from drlctl.experiments.studies.policies.summary import CLAIRVOYANT, PolicySummary, Summary
 from drlctl.experiments.studies.reports import write_report
+from drlctl.runtime.console.output import ProgressLine
 from drlctl.runtime.host.progress import Progress
 from drlctl.runtime.storage.files import write_json
-from drlctl.workflows.comparison.policies import LEARNED, get_default_simulated_names
-from drlctl.workflows.comparison.simulation import SimulatedPart, simulate_part
-from drlctl.workflows.training.policy_training import Training, train_seeds
+from drlctl.workflows.policy_training import Training, train_seeds
 
 SCENARIOS = ("calm", "congested", "cellular", "grocery", "grocery-private")
 RULE = "queue-price-tuned"

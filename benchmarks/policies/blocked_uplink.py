@@ -25,9 +25,9 @@ from benchmarks.policies.tasks import (
     estimate_gap,
 )
 from benchmarks.tables import Recorder
-from drlctl.console.output import ProgressLine
 from drlctl.envs.observation_batch import FloatArray
 from drlctl.envs.tasks import TEST_SEEDS
+from drlctl.runtime.console.output import ProgressLine
 from drlctl.runtime.transport.link_rates import FLOOR_BYTES_PER_S, GRID_S, draw_trace
 from drlctl.workflows.environments import load_task
 from drlctl.workflows.tasks import score_baselines

@@ -40,11 +40,11 @@ from drlctl.envs.observation_batch import FloatArray, RawState
 from drlctl.envs.pairing import ProfiledScenario
 from drlctl.envs.scenario import USUAL_QUEUE_FACTORS, Scenario
 from drlctl.envs.workload import BackgroundConfig
+from drlctl.experiments.compare.evaluate import adapt_for_evaluation
+from drlctl.experiments.compare.report.simulated import FIRST_SEED, simulate
 from drlctl.experiments.results.columns import Results
 from drlctl.experiments.results.difference import compute_difference
 from drlctl.experiments.results.metrics import find_worst_device_cost
-from drlctl.experiments.running.evaluate import adapt_for_evaluation
-from drlctl.experiments.studies.policies.simulated import FIRST_SEED, simulate
 from drlctl.runtime.core.routes import ROUTINGS
 from drlctl.runtime.core.topology import EdgeGroup
 from drlctl.runtime.profiling.profile import Profile

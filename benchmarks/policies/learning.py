@@ -28,11 +28,11 @@ from drlctl.agents.training.folder import CURVE_NAME, read_curve
 from drlctl.agents.tuning.goal_prices import fix_prices
 from drlctl.agents.tuning.held_out import HeldOut
 from drlctl.agents.tuning.rules import tune_queue_price
-from drlctl.console.output import ProgressLine
 from drlctl.envs.cost.action_set import build_action_set_costs
 from drlctl.envs.scenario import SCENARIO_DIR, load_scenario
-from drlctl.workflows.profiles.profiling import ensure_pair
-from drlctl.workflows.training.policy_training import Training, train_seeds
+from drlctl.experiments.profiles.profiling import ensure_pair
+from drlctl.runtime.console.output import ProgressLine
+from drlctl.workflows.policy_training import Training, train_seeds
 
 SCENARIOS = sorted(path.stem for path in SCENARIO_DIR.glob("*.toml"))
 NUM_EPISODES, FIRST_EPISODE = 400, 5000

@@ -29,7 +29,6 @@ from drlctl.agents.policy import BatchPolicy
 from drlctl.agents.training.train import train
 from drlctl.agents.tuning.held_out import HeldOut
 from drlctl.agents.tuning.queue_factors import add_queue_factors
-from drlctl.console.output import note
 from drlctl.envs.cost.model import build_cost_model
 from drlctl.envs.make import load_shipped_profile
 from drlctl.envs.objective import price_miss
@@ -41,9 +40,10 @@ from drlctl.experiments.pretraining.scenarios import (
     draw_scenarios,
     write_uplinks,
 )
+from drlctl.experiments.spread import Part, spread
+from drlctl.runtime.console.output import note
 from drlctl.runtime.host.progress import Progress
 from drlctl.runtime.transport.link_rates import TraceRate
-from drlctl.workflows.spread import Part, spread
 
 NUM_EPISODES, NUM_EPISODES_SLOW = 128, 8
 FIRST_EPISODE = 5000

@@ -13,11 +13,11 @@ from collections.abc import Mapping
 
 from benchmarks.tables import Cell, Interval, Recorder, express_in_percent
 from drlctl.envs.make import resolve
+from drlctl.experiments.compare.evaluate import adapt_for_evaluation
+from drlctl.experiments.compare.report.simulated import FIRST_SEED
+from drlctl.experiments.compare.simulation import SimulatedPart, simulate_part
 from drlctl.experiments.results.columns import Results
 from drlctl.experiments.results.difference import compute_difference
-from drlctl.experiments.running.evaluate import adapt_for_evaluation
-from drlctl.experiments.studies.policies.simulated import FIRST_SEED
-from drlctl.workflows.comparison.simulation import SimulatedPart, simulate_part
 
 SCENARIOS = ("calm", "congested", "cellular", "outages", "grocery", "grocery-private")
 TUNED, UNTUNED = "queue-price-tuned", "queue-price"

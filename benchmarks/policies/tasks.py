@@ -28,12 +28,12 @@ from stable_baselines3.common.vec_env import VecNormalize
 
 import drlctl
 from benchmarks.tables import Cell, Interval, Recorder
-from drlctl.console.output import ProgressLine
 from drlctl.envs.tasks import TASKS
 from drlctl.experiments.results.stats import estimate_saving
+from drlctl.experiments.spread import Part, spread
+from drlctl.runtime.console.output import ProgressLine
 from drlctl.runtime.host.progress import Progress
 from drlctl.runtime.host.software import SOFTWARE_VERSION
-from drlctl.workflows.spread import Part, spread
 from drlctl.workflows.tasks import TaskBaselines, score_baselines
 
 NEEDS_MEMORY = "drlctl/BlockedUplink-v0"

@@ -44,12 +44,14 @@ from numpy.typing import NDArray
 
 from benchmarks.policies.in_process import Federated
 from benchmarks.tables import Interval, Recorder, TableWriter
+from drlctl.agents.device.fallback import NODE_ENTRY, stage_cost_model
 from drlctl.agents.heuristics.pretrained import make_pretrained_policy
 from drlctl.agents.heuristics.queue_price import QueuePrice
 from drlctl.agents.heuristics.tau_rules import TauControl
 from drlctl.agents.learned.bundle import Bundle, load_bundle
 from drlctl.agents.learned.policy import BundlePolicy
 from drlctl.agents.policy import BatchPolicy
+from drlctl.agents.rollout import WithTau, run_episode
 from drlctl.agents.training.train import train
 from drlctl.agents.tuning.queue_factors import add_queue_factors
 from drlctl.agents.tuning.tau_rules import TUNED_TAUS, TauTuner
@@ -61,18 +63,16 @@ from drlctl.envs.observation_batch import RawState
 from drlctl.envs.scenario import Scenario, load_scenario
 from drlctl.envs.simulation.compiled.simulator import VectorSim
 from drlctl.envs.workload import draw_requests
+from drlctl.experiments.compare.evaluate import adapt_for_evaluation
+from drlctl.experiments.compare.evaluate import schedule as schedule_turns
+from drlctl.experiments.compare.policies import make_learned_rule
+from drlctl.experiments.compare.report.simulated import FIRST_SEED, SPLIT
+from drlctl.experiments.profiles.profiling import ensure_pair
 from drlctl.experiments.results.stats import estimate_mean, estimate_saving
-from drlctl.experiments.running.evaluate import adapt_for_evaluation
-from drlctl.experiments.running.evaluate import schedule as schedule_turns
-from drlctl.experiments.running.rollout import WithTau, run_episode
-from drlctl.experiments.studies.policies.simulated import FIRST_SEED, SPLIT
-from drlctl.policy.fallback import NODE_ENTRY, stage_cost_model
 from drlctl.runtime.messages import FitJob
 from drlctl.runtime.profiling.profile import Profile
 from drlctl.runtime.training.profile.convergence import ConvergenceModel, RoundResults, TrainingRuns
 from drlctl.runtime.transport.link_rates import TraceRate
-from drlctl.workflows.comparison.policies import make_learned_rule
-from drlctl.workflows.profiles.profiling import ensure_pair
 
 NUM_WINDOWS = 10
 FORECAST_PACES = (0.95, 0.97, 0.99, 1.01, 1.03, 1.05)

@@ -11,7 +11,7 @@ import typer.main
 
 from docs.generate.markdown import page, table
 from drlctl.cli import app
-from drlctl.console.exit_codes import EXIT_CODES
+from drlctl.runtime.console.exit_codes import EXIT_CODES
 
 INTRODUCTION = """\
 `--help` after any command prints the same text in a terminal. `drlctl --install-completion`

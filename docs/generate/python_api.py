@@ -18,8 +18,8 @@ from docs.generate.markdown import page, table
 from drlctl.client.submitter import RequestOptions
 from drlctl.envs.offload import OffloadEnv
 from drlctl.envs.vector_env import OffloadVectorEnv
+from drlctl.experiments.compare.report.summary import PolicySummary
 from drlctl.experiments.results.records import Record
-from drlctl.experiments.studies.policies.summary import PolicySummary
 from drlctl.workflows.environments import make_live, make_sim, make_sim_vec, make_task
 
 

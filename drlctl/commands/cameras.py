@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Annotated
 import typer
 
 from drlctl.commands.options import DeviceOption, ServiceOption
-from drlctl.console.output import note
+from drlctl.runtime.console.output import note
 
 if TYPE_CHECKING:
     from drlctl.frontends.cameras.config import CamerasConfig

@@ -7,6 +7,7 @@ from typing import Annotated
 
 import typer
 
+from drlctl.commands.completion import complete_target
 from drlctl.commands.options import (
     DegradeOption,
     JsonOption,
@@ -20,8 +21,7 @@ from drlctl.commands.options import (
     list_goal_settings,
 )
 from drlctl.commands.targets import prepare_targets
-from drlctl.console.completion import complete_target
-from drlctl.console.output import note, print_json
+from drlctl.runtime.console.output import note, print_json
 from drlctl.runtime.host.advice import quote
 
 FOR_OTHER_MODELS = ("job.num_recordings=2", "evaluation.num_requests=60")
@@ -63,11 +63,11 @@ def command(
     IMAGES`. The exit code is 1 if a live episode failed.
     """
     from drlctl.envs.scenario import load_scenario
-    from drlctl.experiments.output.report import Report, Section, Text
-    from drlctl.experiments.output.terminal import print_report
-    from drlctl.experiments.studies.policies.conclusions import write_headline
-    from drlctl.experiments.studies.policies.gains import report_gains
-    from drlctl.experiments.studies.policies.verdict import make_verdict_blocks
+    from drlctl.experiments.compare.report.conclusions import write_headline
+    from drlctl.experiments.compare.report.gains import report_gains
+    from drlctl.experiments.compare.report.verdict import make_verdict_blocks
+    from drlctl.runtime.console.report import Report, Section, Text
+    from drlctl.runtime.console.terminal import print_report
     from drlctl.runtime.host.extras import require
     from drlctl.runtime.host.platforms import require_posix
 

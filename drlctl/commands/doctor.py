@@ -8,7 +8,13 @@ from typing import Annotated
 import typer
 
 from drlctl.commands.options import JsonOption
-from drlctl.console.output import ProgressLine, pause_progress, print_json, print_table, print_text
+from drlctl.runtime.console.output import (
+    ProgressLine,
+    pause_progress,
+    print_json,
+    print_table,
+    print_text,
+)
 from drlctl.runtime.host.extras import make_install_command
 
 

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
-from drlctl.console.output import ProgressLine, pause_progress, print_text
+from drlctl.runtime.console.output import ProgressLine, pause_progress, print_text
 
 if TYPE_CHECKING:
     from drlctl.operate.services import Unit

@@ -1,6 +1,6 @@
 """`drlctl evaluate`: compare policies.
 
-The command has three branches, each with a module in workflows/comparison/.
+The command has three branches: in the simulator, on new local nodes, and on a site.
 
 --site        in the simulator of a site, and on its machines unless --simulated is given too
               (on_site.py)
@@ -18,6 +18,7 @@ from typing import TYPE_CHECKING, Annotated, Any, NamedTuple, NoReturn
 
 import typer
 
+from drlctl.commands.completion import complete_bundle, complete_policy, complete_target
 from drlctl.commands.options import (
     DegradeOption,
     JsonOption,
@@ -36,15 +37,14 @@ from drlctl.commands.options import (
 from drlctl.commands.report import show_run
 from drlctl.commands.site_scenario import measure_site
 from drlctl.commands.targets import prepare_targets
-from drlctl.console.completion import complete_bundle, complete_policy, complete_target
-from drlctl.console.output import ProgressLine, note, show
+from drlctl.runtime.console.output import ProgressLine, note, show
 
 if TYPE_CHECKING:
     from drlctl.envs.scenario import Scenario
+    from drlctl.experiments.compare.own_price import CheckedPrice
+    from drlctl.experiments.compare.report.summary import Summary
     from drlctl.experiments.results.runs import RunFolder
-    from drlctl.experiments.running.own_price import CheckedPrice
-    from drlctl.experiments.studies.policies.summary import Summary
-    from drlctl.workflows.comparison.on_site import SiteComparison
+    from drlctl.workflows.site.on_site import SiteComparison
 
 NUM_EPISODES = 200
 NUM_SITE_EPISODES = 60
@@ -264,9 +264,9 @@ def command(
     _check_options(options, len(scenarios), site=site)
 
     from drlctl.envs.scenario import load_scenario
+    from drlctl.experiments.compare.evaluation import override_evaluation
+    from drlctl.experiments.compare.policies import read_bundled_model
     from drlctl.runtime.host.extras import require
-    from drlctl.workflows.comparison.evaluation import override_evaluation
-    from drlctl.workflows.comparison.policies import read_bundled_model
 
     if ray:
         require("ray")
@@ -304,7 +304,7 @@ def _load_price(target: str, *, site: bool) -> CheckedPrice | None:
         raise typer.BadParameter(
             "a site is judged by its own objective; leave out --site", param_hint="--price"
         )
-    from drlctl.experiments.running.own_price import CheckedPrice
+    from drlctl.experiments.compare.own_price import CheckedPrice
 
     return CheckedPrice(target)
 
@@ -357,9 +357,9 @@ def _compare_on_site(site_folder: str, options: _Options) -> NoReturn:
 
     Exits with code 1 if an episode has failed, or the simulation does not reproduce the recording.
     """
+    from drlctl.experiments.compare.evaluation import override_evaluation
     from drlctl.runtime.profiling.reproduction import forbids_verdict
-    from drlctl.workflows.comparison.evaluation import override_evaluation
-    from drlctl.workflows.comparison.on_site import (
+    from drlctl.workflows.site.on_site import (
         choose_seeds,
         evaluate_site,
         plan_comparison,
@@ -404,7 +404,8 @@ def _compare_live(scenario: Scenario, options: _Options) -> NoReturn:
 
     Exits with code 1 if an episode has failed.
     """
-    from drlctl.workflows.comparison.evaluation import evaluate_live, plan_live
+    from drlctl.experiments.compare.evaluation import evaluate_live, plan_live
+    from drlctl.operate.local_site import launch_live_site
 
     pair = plan_live(
         scenario,
@@ -417,6 +418,7 @@ def _compare_live(scenario: Scenario, options: _Options) -> NoReturn:
         folder, summary = evaluate_live(
             *pair,
             bundle=options.first_bundle,
+            launch_site=launch_live_site,
             names=options.policies,
             reference=options.reference,
             own_price=options.own_price,
@@ -431,8 +433,8 @@ def _compare_live(scenario: Scenario, options: _Options) -> NoReturn:
 
 def _run_sweep(scenarios: list[Scenario], options: _Options) -> None:
     """Run and show a simulated comparison at each value of the key that --sweep names."""
-    from drlctl.workflows.comparison.sweep import evaluate_sweep, parse_sweep
-    from drlctl.workflows.profiles.profiling import ensure_pair
+    from drlctl.experiments.compare.sweep import evaluate_sweep, parse_sweep
+    from drlctl.experiments.profiles.profiling import ensure_pair
 
     scenario, *others = scenarios
     if others:
@@ -458,8 +460,8 @@ def _run_sweep(scenarios: list[Scenario], options: _Options) -> None:
 
 def _compare_simulated(scenarios: list[Scenario], options: _Options) -> None:
     """Run and show a simulated comparison for each scenario."""
-    from drlctl.workflows.comparison.simulation import evaluate_simulated
-    from drlctl.workflows.profiles.profiling import ensure_pair
+    from drlctl.experiments.compare.simulation import evaluate_simulated
+    from drlctl.experiments.profiles.profiling import ensure_pair
 
     pairs = [ensure_pair(each, options.model, options.profile) for each in scenarios]
     shared = None  # the folder that holds the runs of several scenarios
@@ -512,9 +514,9 @@ def _show_simulated(
     summaries: list[Summary], shared: Path | None, *, wide: bool, as_json: bool
 ) -> None:
     """Print the table of several scenarios, and write it into their `shared` folder."""
-    from drlctl.experiments.output.report import Report, Section
+    from drlctl.experiments.compare.report.tables import make_scenarios_grid
     from drlctl.experiments.output.tables import write_tables
-    from drlctl.experiments.studies.policies.tables import make_scenarios_grid
+    from drlctl.runtime.console.report import Report, Section
 
     grids = [make_scenarios_grid(summaries)] if len(summaries) > 1 else []
     report = Report("", [Section("", grids)])
@@ -525,7 +527,7 @@ def _show_simulated(
 
 def _show_taus(plan: SiteComparison, run: RunFolder, options: _Options) -> None:
     """If the site's policy decides tau, compare it with the rules for tau and show the result."""
-    from drlctl.workflows.site_tau import compare_taus
+    from drlctl.workflows.site.site_tau import compare_taus
 
     with ProgressLine() as progress:
         folder = compare_taus(plan, options.episodes or NUM_EPISODES, run, options.ray, progress)

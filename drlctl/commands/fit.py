@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
+from drlctl.commands.completion import complete_target
 from drlctl.commands.fit_options import (
     ON_MACHINES,
     JobSeedOption,
@@ -39,12 +40,12 @@ from drlctl.commands.options import (
 )
 from drlctl.commands.report import show_run
 from drlctl.commands.targets import split_targets
-from drlctl.console.completion import complete_target
-from drlctl.console.output import ProgressLine, note, show
+from drlctl.runtime.console.output import ProgressLine, note, show
 
 if TYPE_CHECKING:
     from drlctl.envs.scenario import Scenario
-    from drlctl.experiments.studies.fit.run import FitRun, TrainedVersion
+    from drlctl.experiments.studies.fit.run import FitRun
+    from drlctl.runtime.training.federated.versions import TrainedVersion
     from drlctl.site.releases import RolloutMode
     from drlctl.workflows.jobs.machines import Machines
     from drlctl.workflows.jobs.own_data import OnClients
@@ -182,8 +183,8 @@ def command(
     after a crash, and --resume with --release releases a finished run. --set changes all other keys
     of the scenario's [fit] and [topology], like fit.compressor=qsgd8 or topology.num_edges=2.
     """
-    from drlctl.experiments.output.terminal import print_grid
     from drlctl.runtime.config.factories import identify_code
+    from drlctl.runtime.console.terminal import print_grid
     from drlctl.site.folder import find_site_dir
     from drlctl.workflows.jobs import fitting, machines
 

@@ -15,7 +15,7 @@ from drlctl.commands.options import (
     TenantOption,
     parse_duration_s,
 )
-from drlctl.console.output import note, print_line
+from drlctl.runtime.console.output import note, print_line
 
 if TYPE_CHECKING:
     from drlctl.frontends.frigate.detector import FrigateConfig

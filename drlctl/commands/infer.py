@@ -21,7 +21,7 @@ from drlctl.commands.options import (
     TenantOption,
     parse_duration_s,
 )
-from drlctl.console.output import (
+from drlctl.runtime.console.output import (
     ProgressLine,
     note,
     print_json,

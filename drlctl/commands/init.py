@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, Annotated, Literal
 
 import typer
 
+from drlctl.commands.completion import complete_target
 from drlctl.commands.join import read_policies
 from drlctl.commands.options import (
     AllowPolicyOption,
@@ -35,8 +36,7 @@ from drlctl.commands.options import (
 )
 from drlctl.commands.targets import prepare_change
 from drlctl.commands.token import VALID_HOURS, print_join_line
-from drlctl.console.completion import complete_target
-from drlctl.console.output import ProgressLine, note, print_text
+from drlctl.runtime.console.output import ProgressLine, note, print_text
 
 if TYPE_CHECKING:
     from drlctl.operate.founding import Change, InitArguments

@@ -27,7 +27,7 @@ from drlctl.commands.options import (
     parse_named_paths,
     read_backend,
 )
-from drlctl.console.output import ProgressLine, note
+from drlctl.runtime.console.output import ProgressLine, note
 from drlctl.runtime.errors import InvalidConfig
 from drlctl.runtime.host.advice import set_advised_machine
 from drlctl.runtime.host.imports import import_for_good
@@ -290,7 +290,7 @@ def read_policies(targets: list[str] | None) -> tuple[str, ...] | None:
     """The values of --allow-policy, with absolute paths."""
     if not targets:
         return None
-    from drlctl.policy.named_policies import allow_policy
+    from drlctl.agents.device.named_policies import allow_policy
 
     return tuple(allow_policy(target) for target in targets if target)
 

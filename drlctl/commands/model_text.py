@@ -9,10 +9,10 @@ import math
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from drlctl.console.output import print_table, print_text
 from drlctl.experiments.results.metrics import describe_saving
 from drlctl.runtime.artifacts.manifest import Manifest, VariantInfo
 from drlctl.runtime.artifacts.reading import CLASS
+from drlctl.runtime.console.output import print_table, print_text
 from drlctl.runtime.host.advice import quote
 from drlctl.runtime.host.extras import is_installed
 from drlctl.runtime.inference.quality import KINDS

@@ -7,6 +7,7 @@ from typing import Annotated, Any
 
 import typer
 
+from drlctl.commands.completion import complete_model
 from drlctl.commands.options import (
     JsonOption,
     PreprocessOption,
@@ -16,8 +17,7 @@ from drlctl.commands.options import (
     read_classes,
     split_names,
 )
-from drlctl.console.completion import complete_model
-from drlctl.console.output import ProgressLine, print_json
+from drlctl.runtime.console.output import ProgressLine, print_json
 from drlctl.runtime.errors import InvalidConfig
 
 NameOption = Annotated[

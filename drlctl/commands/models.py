@@ -7,9 +7,9 @@ from typing import Annotated
 import typer
 
 from drlctl.commands import modelling
+from drlctl.commands.completion import complete_model
 from drlctl.commands.options import JsonOption, WideOption
-from drlctl.console.completion import complete_model
-from drlctl.console.output import print_json, print_text
+from drlctl.runtime.console.output import print_json, print_text
 
 app = typer.Typer(help="Add, build, list, remove, split and compress models.", no_args_is_help=True)
 

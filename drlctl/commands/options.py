@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
-from drlctl.console.completion import complete_bundle, complete_scenario, complete_target
+from drlctl.commands.completion import complete_bundle, complete_scenario, complete_target
 from drlctl.runtime.host.advice import set_advised_site
 
 if TYPE_CHECKING:

@@ -20,12 +20,12 @@ from drlctl.commands.options import (
 )
 from drlctl.commands.site_scenario import measure_site
 from drlctl.commands.targets import Targets, prepare_targets
-from drlctl.console.output import ProgressLine, note, print_json, print_table, print_text
+from drlctl.runtime.console.output import ProgressLine, note, print_json, print_table, print_text
 from drlctl.runtime.host.advice import quote
 
 if TYPE_CHECKING:
     from drlctl.envs.scenario import Scenario
-    from drlctl.operate.privacy import Attacked
+    from drlctl.releases.privacy import Attacked
     from drlctl.runtime.profiling.profile import Profile
 
 
@@ -133,10 +133,10 @@ def _profile_this_host(
     chosen: Scenario, model: str, out: Path | None, *, privacy: bool, wide: bool, as_json: bool
 ) -> None:
     """Start the scenario's nodes, and write and print their profile."""
+    from drlctl.experiments.profiles.files import get_profile_path
+    from drlctl.experiments.profiles.job_profiling import describe_job_profile
+    from drlctl.experiments.profiles.profiling import adapt_to_model, profile_live
     from drlctl.runtime.profiling.profile import save_profile
-    from drlctl.workflows.profiles.files import get_profile_path
-    from drlctl.workflows.profiles.job_profiling import describe_job_profile
-    from drlctl.workflows.profiles.profiling import adapt_to_model, profile_live
 
     with ProgressLine() as progress:
         chosen = adapt_to_model(chosen, model or chosen.model, progress)
@@ -147,8 +147,7 @@ def _profile_this_host(
     path = out or get_profile_path(chosen.model)
     if attacked is not None:
         profile = attacked.fill_in(profile)
-        for image in attacked.save_images(path):
-            note(f"reconstructions: {image}")
+        _save_reconstructions(attacked, path)
     save_profile(profile, path)
     note(f"profile: {path}")
     note(*residuals.describe_inaccuracy())
@@ -185,7 +184,7 @@ def _profile_site(
     as_json: bool,
 ) -> None:
     """Write and print the profile of a site, and write its scenario."""
-    from drlctl.workflows.profiles.recorded_scenario import keep_scenario
+    from drlctl.workflows.site.recorded_scenario import keep_scenario
 
     found = measure_site(site, model, settings)
     profile = found.pair.profile
@@ -240,10 +239,10 @@ def _profile_from_table(
     table: Path, model: str, out: Path | None, *, wide: bool, as_json: bool
 ) -> None:
     """Write and print the profile of a table."""
+    from drlctl.experiments.profiles.files import get_profile_path
     from drlctl.runtime.profiling.profile import save_profile
     from drlctl.runtime.profiling.tables.assemble import build_table_profile
     from drlctl.runtime.profiling.tables.config import load_tables
-    from drlctl.workflows.profiles.files import get_profile_path
 
     profile = build_table_profile(load_tables(table, model))
     path = out or get_profile_path(profile.model)
@@ -258,9 +257,23 @@ def _profile_from_table(
     )
 
 
+def _save_reconstructions(attacked: Attacked, profile_path: Path) -> None:
+    """Write the attacker's images beside the profile. Without matplotlib, say what is missing."""
+    from drlctl.runtime.errors import MissingExtra
+
+    try:
+        from drlctl.experiments.output.reconstructions import write_reconstructions
+    except MissingExtra as exc:
+        note(str(exc))
+        return
+
+    for image in write_reconstructions(profile_path, attacked.unseen, attacked.privacy):
+        note(f"reconstructions: {image}")
+
+
 def _attack(model: str) -> Attacked:
     """Attack every partition point of a model. Raises MissingExtra."""
-    from drlctl.operate.privacy import attack_model
+    from drlctl.releases.privacy import attack_model
     from drlctl.runtime.models.build import ensure_model
 
     with ProgressLine() as progress:

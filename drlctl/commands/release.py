@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING, Annotated, NoReturn
 
 import typer
 
+from drlctl.commands.completion import complete_bundle, complete_model, complete_policy
 from drlctl.commands.options import (
     CanaryOption,
     DegradeOption,
@@ -22,8 +23,7 @@ from drlctl.commands.options import (
 )
 from drlctl.commands.rollout_text import WaitOption, follow_order, print_releases
 from drlctl.commands.targets import prepare_change
-from drlctl.console.completion import complete_bundle, complete_model, complete_policy
-from drlctl.console.output import ProgressLine, note, print_json, print_text
+from drlctl.runtime.console.output import ProgressLine, note, print_json, print_text
 
 if TYPE_CHECKING:
     from drlctl.operate.founding import Change
@@ -122,10 +122,10 @@ def command(
 
     Without a change, it lists the releases. `drlctl rollback` restores the previous one.
     """
+    from drlctl.agents.device.model_policy import ModelPolicy
     from drlctl.agents.learned.bundle import load_bundle
     from drlctl.operate.founding import read_change
-    from drlctl.operate.publishing import publish
-    from drlctl.policy.model_policy import ModelPolicy
+    from drlctl.releases.publishing import publish
     from drlctl.site.folder import find_site_dir
     from drlctl.site.releases import read_site_key
     from drlctl.site.site_config import read_site_config, rename_old_keys
@@ -203,7 +203,7 @@ def _check_resampled(site: Path, model_dir: Path, change: Change) -> bool:
 
     Raises InvalidInput if it is not, and the user has not named it.
     """
-    from drlctl.operate.publishing import serves_network
+    from drlctl.releases.publishing import serves_network
     from drlctl.runtime.errors import InvalidInput
 
     is_served = serves_network(site, model_dir)
@@ -251,14 +251,14 @@ def _make_policy_specs(policy: str, site: Path, folders: list[Path]) -> dict[str
     A heuristic that needs tuning is tuned for each model, in a simulation of the site.
     """
     from drlctl.agents.heuristics.tuned import TUNED_NAMES
-    from drlctl.operate.publishing import assign_policy_spec
+    from drlctl.releases.publishing import assign_policy_spec
 
     policy_specs = assign_policy_spec(policy, site, folders)
     if policy not in TUNED_NAMES:
         return policy_specs
 
     from drlctl.commands.site_scenario import measure_site
-    from drlctl.workflows.training.site_offer import tune_heuristic
+    from drlctl.workflows.site.site_offer import tune_heuristic
 
     note(f"tuning {policy} in a simulation of the site")
     return {

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from drlctl.console.output import ProgressLine, note, show
+from drlctl.runtime.console.output import ProgressLine, note, show
 
 if TYPE_CHECKING:
     from drlctl.experiments.results.runs import RunFolder

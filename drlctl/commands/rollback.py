@@ -8,7 +8,7 @@ import typer
 
 from drlctl.commands.options import JsonOption, SiteOption
 from drlctl.commands.rollout_text import WaitOption, follow_order
-from drlctl.console.output import note, print_json
+from drlctl.runtime.console.output import note, print_json
 
 
 def command(

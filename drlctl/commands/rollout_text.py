@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
-from drlctl.console.output import note, print_json, print_table, print_text
+from drlctl.runtime.console.output import note, print_json, print_table, print_text
 
 if TYPE_CHECKING:
     from drlctl.operate.releasing import RolloutEnd

@@ -7,6 +7,7 @@ from typing import Annotated
 
 import typer
 
+from drlctl.commands.completion import complete_bundle
 from drlctl.commands.options import (
     ControllerHttpOption,
     ControllerListenOption,
@@ -14,8 +15,7 @@ from drlctl.commands.options import (
     HostsOption,
     SiteOption,
 )
-from drlctl.console.completion import complete_bundle
-from drlctl.console.output import print_line
+from drlctl.runtime.console.output import print_line
 
 
 def command(

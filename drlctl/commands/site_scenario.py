@@ -6,10 +6,10 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from drlctl.console.output import ProgressLine, note
+from drlctl.runtime.console.output import ProgressLine, note
 
 if TYPE_CHECKING:
-    from drlctl.workflows.training.measured_site import MeasuredSite
+    from drlctl.workflows.site.measured_site import MeasuredSite
 
 
 def measure_site(
@@ -26,8 +26,8 @@ def measure_site(
     `check_site`.
     """
     from drlctl.site.folder import find_site_dir
-    from drlctl.workflows.training.measured_site import fit_site_scenario
-    from drlctl.workflows.training.site_check import check_site
+    from drlctl.workflows.site.measured_site import fit_site_scenario
+    from drlctl.workflows.site.site_check import check_site
 
     path = Path(folder or find_site_dir())
     with ProgressLine("measuring the site") as progress:

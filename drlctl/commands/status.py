@@ -15,7 +15,7 @@ import msgspec
 import typer
 
 from drlctl.commands.options import JsonOption, SiteOption
-from drlctl.console.output import pause_progress, print_json, print_line, print_text
+from drlctl.runtime.console.output import pause_progress, print_json, print_line, print_text
 
 if TYPE_CHECKING:
     from drlctl.operate.status import SystemStatus

@@ -11,6 +11,7 @@ from typing import Annotated, Literal
 
 import typer
 
+from drlctl.commands.completion import complete_target
 from drlctl.commands.fit import run_and_show
 from drlctl.commands.fit_options import (
     NOT_TO_COMPARE,
@@ -33,8 +34,7 @@ from drlctl.commands.options import (
 )
 from drlctl.commands.report import show_run
 from drlctl.commands.targets import prepare_targets
-from drlctl.console.completion import complete_target
-from drlctl.console.output import ProgressLine
+from drlctl.runtime.console.output import ProgressLine
 
 TechniqueOption = Annotated[
     list[str] | None,
@@ -99,7 +99,7 @@ def techniques(
     """
     from drlctl.commands.evaluate import parse_seeds
     from drlctl.envs.scenario import load_scenario
-    from drlctl.workflows.profiles.profiling import adapt_to_model
+    from drlctl.experiments.profiles.profiling import adapt_to_model
     from drlctl.workflows.studies.techniques import run_techniques
 
     settings = [*(settings or ()), *list_goal_settings(slo, degrade=degrade)]
@@ -232,10 +232,10 @@ def video(
     chooses a setting, and the second tests it. Needs the extra `video`.
     """
     from drlctl.envs.scenario import load_scenario
+    from drlctl.experiments.profiles.profiling import adapt_to_model
     from drlctl.experiments.studies.video.frames import encode_frames, find_motion
     from drlctl.experiments.studies.video.run import analyse_frames, compare_settings
     from drlctl.runtime.models.build import ensure_models
-    from drlctl.workflows.profiles.profiling import adapt_to_model
 
     given = prepare_targets(targets)
     if not given.models:

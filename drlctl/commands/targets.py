@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, NamedTuple
 import typer
 
 from drlctl.commands.options import advise_on_site
-from drlctl.console.output import note
+from drlctl.runtime.console.output import note
 from drlctl.runtime.errors import InvalidConfig, describe_unknown_name
 
 if TYPE_CHECKING:
@@ -46,9 +46,9 @@ def split_targets(words: Sequence[str] | None, *, has_many_scenarios: bool = Fal
     A name of both means the scenario, unless the command takes only one and gets another.
     """
     from drlctl.envs.scenario import list_shipped_scenarios
+    from drlctl.experiments.profiles.files import get_profile_path
     from drlctl.runtime.models.added.sources import is_source
     from drlctl.runtime.models.registry import list_names
-    from drlctl.workflows.profiles.files import get_profile_path
 
     if not words:
         return Targets([], [])
@@ -125,7 +125,7 @@ def _split_site_targets(words: Sequence[str]) -> Targets:
 
 def _warn_without_variants(models: Sequence[str]) -> None:
     """Warn of each of the user's models that graceful degradation cannot use."""
-    from drlctl.policy.pretrained import NOTHING_TO_DEGRADE
+    from drlctl.agents.device.pretrained import NOTHING_TO_DEGRADE
     from drlctl.runtime.artifacts.manifest import load_manifest
     from drlctl.runtime.models.registry import find_folder
 

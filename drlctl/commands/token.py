@@ -10,7 +10,7 @@ from typing import Annotated, Literal
 import typer
 
 from drlctl.commands.options import JsonOption, SiteOption
-from drlctl.console.output import note, print_json, print_table
+from drlctl.runtime.console.output import note, print_json, print_table
 from drlctl.runtime.host.advice import quote
 
 VALID_HOURS = 24.0

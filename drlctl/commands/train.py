@@ -31,12 +31,12 @@ from drlctl.commands.options import (
 from drlctl.commands.rollout_text import follow_order
 from drlctl.commands.site_scenario import measure_site
 from drlctl.commands.targets import prepare_targets
-from drlctl.console.output import ProgressLine, note, print_json, print_text
+from drlctl.runtime.console.output import ProgressLine, note, print_json, print_text
 from drlctl.runtime.host.advice import quote
 
 if TYPE_CHECKING:
-    from drlctl.workflows.training.measured_site import MeasuredSite
-    from drlctl.workflows.training.policy_training import Trained, Training
+    from drlctl.workflows.policy_training import Trained, Training
+    from drlctl.workflows.site.measured_site import MeasuredSite
 
 
 def command(
@@ -133,7 +133,7 @@ def command(
     """
     from drlctl.agents.training.configs import build_config
     from drlctl.envs.scenario import load_scenario
-    from drlctl.workflows.training.site_check import require_reproduction
+    from drlctl.workflows.site.site_check import require_reproduction
 
     settings = [*(settings or ()), *list_goal_settings(slo, degrade=degrade)]
     _check_options(profile, settings, site=site, resume=resume, release=release)
@@ -153,12 +153,12 @@ def command(
     _require_extras(tensorboard=tensorboard, ray=ray)
 
     # These imports follow `_require_extras`, which explains a missing package.
+    from drlctl.agents.device.pretrained import pack_pretrained_bundle
     from drlctl.envs.simulation.supported import describe_training_gaps
-    from drlctl.policy.pretrained import pack_pretrained_bundle
-    from drlctl.workflows.profiles.profiling import ensure_pair
-    from drlctl.workflows.profiles.recorded_scenario import keep_scenario
-    from drlctl.workflows.site_tau import train_tau
-    from drlctl.workflows.training.policy_training import Training, choose_slo, train_seeds
+    from drlctl.experiments.profiles.profiling import ensure_pair
+    from drlctl.workflows.policy_training import Training, choose_slo, train_seeds
+    from drlctl.workflows.site.recorded_scenario import keep_scenario
+    from drlctl.workflows.site.site_tau import train_tau
 
     folder = _choose_folder(out, resume=resume, overwrite=overwrite)
     decisions = None  # the policy's candidates; None: the usual action set
@@ -257,7 +257,7 @@ def _conclude(
     On a site, that policy is offered only if it beats the one in use. A release takes the tuned
     heuristic instead if that is clearly better.
     """
-    from drlctl.workflows.training.site_offer import Offer, choose_offer
+    from drlctl.workflows.site.site_offer import Offer, choose_offer
 
     best = min(results, key=lambda trained: trained.scores["learned"])
     if not as_json:
@@ -289,9 +289,9 @@ def _conclude(
 
 def _release(site: MeasuredSite, trained: Trained, policy_spec: str, *, as_json: bool) -> None:
     """Release the heuristic, or without one the bundle, and follow the rollout."""
+    from drlctl.agents.device.model_policy import ModelPolicy
     from drlctl.agents.learned.bundle import load_bundle
-    from drlctl.operate.publishing import publish
-    from drlctl.policy.model_policy import ModelPolicy
+    from drlctl.releases.publishing import publish
 
     if policy_spec:
         note("the tuned heuristic is clearly the best, so it is released in place of the bundle")
@@ -306,7 +306,7 @@ def _release(site: MeasuredSite, trained: Trained, policy_spec: str, *, as_json:
 
 def _choose_folder(out: Path, *, resume: bool, overwrite: bool) -> Path:
     """The folder for a training. An earlier result in it is replaced only with `overwrite`."""
-    from drlctl.workflows.training.policy_training import (
+    from drlctl.workflows.policy_training import (
         find_free_folder,
         forget_checkpoints,
         has_result,
@@ -348,9 +348,9 @@ def _print_json(training: Training, results: list[Trained], offered: Trained | N
 
 def _print_results(best: Trained, results: list[Trained], *, fine_tune: bool) -> None:
     from drlctl.agents.learned.bundle import VARIED
-    from drlctl.experiments.output.terminal import print_grid
     from drlctl.experiments.results.metrics import describe_saving
-    from drlctl.workflows.training.policy_training import tabulate_seeds
+    from drlctl.runtime.console.terminal import print_grid
+    from drlctl.workflows.policy_training import tabulate_seeds
 
     if len(results) == 1:
         note(f"bundle: {best.bundle}")

@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
+from drlctl.commands.completion import complete_target
 from drlctl.commands.options import (
     BundleOption,
     DegradeOption,
@@ -24,8 +25,7 @@ from drlctl.commands.options import (
     list_goal_settings,
 )
 from drlctl.commands.targets import split_targets
-from drlctl.console.completion import complete_target
-from drlctl.console.output import note, print_line, print_text
+from drlctl.runtime.console.output import note, print_line, print_text
 from drlctl.runtime.host.advice import quote
 from drlctl.runtime.host.imports import import_for_good
 
@@ -100,12 +100,12 @@ def command(
         # It does the imports of the nodes, while this process does its own.
         launcher = stack.enter_context(contextlib.closing(start_launcher()))
         import_for_good("drlctl.operate.local_site")
+        from drlctl.agents.device.model_policy import ModelPolicy
         from drlctl.agents.learned.bundle import load_bundle
         from drlctl.operate.local_site import launch_site
         from drlctl.operate.restarts import keep_running
         from drlctl.operate.status import wait_for_verdicts
         from drlctl.operate.stopping import mark_running
-        from drlctl.policy.model_policy import ModelPolicy
         from drlctl.runtime.host.logs import configure
         from drlctl.runtime.storage.files import get_log_dir
         from drlctl.site.folder import find_site_dir
@@ -128,7 +128,7 @@ def command(
         policies = [] if trained is None else [ModelPolicy(trained)]
         tau = None
         if trained is not None:
-            from drlctl.workflows.comparison.policies import make_learned_rule
+            from drlctl.experiments.compare.policies import make_learned_rule
 
             if policy and not chosen.other_models:
                 raise typer.BadParameter(

@@ -31,11 +31,9 @@ import numpy as np
 from msgspec.structs import replace
 
 from drlctl.controller.dashboard.routes import make_page_routes
-from drlctl.controller.file_server import FileServer
 from drlctl.controller.metrics import Metrics
 from drlctl.controller.recorder import Recorder
 from drlctl.controller.release_keeper import ReleaseKeeper
-from drlctl.controller.release_source import ReleaseSource
 from drlctl.controller.roster import Sender
 from drlctl.controller.shares import TimeShares
 from drlctl.controller.summary import add_devices
@@ -43,6 +41,8 @@ from drlctl.controller.supervisor import SILENT_S, Supervisor
 from drlctl.monitoring.health import blame
 from drlctl.monitoring.http_status import PagesConfig
 from drlctl.monitoring.systemd import notify_systemd
+from drlctl.releases.file_server import FileServer
+from drlctl.releases.release_source import ReleaseSource
 from drlctl.runtime.core.reports.other_versions import OtherVersions
 from drlctl.runtime.errors import MalformedMessage, OtherVersion
 from drlctl.runtime.host.limits import allow_open_files

@@ -6,8 +6,8 @@ from collections.abc import Mapping
 
 import msgspec
 
+from drlctl.agents.device.model_policy import PRETRAINED, TRAINED, ModelPolicy
 from drlctl.envs.cost.model import CostModel
-from drlctl.policy.model_policy import PRETRAINED, TRAINED, ModelPolicy
 from drlctl.runtime.core.placement import describe_placement
 from drlctl.runtime.messages import DecidedBy, Decision, Reason
 

@@ -18,7 +18,7 @@ from typing import NamedTuple
 
 import msgspec
 
-from drlctl.controller.candidate import LoadedRelease
+from drlctl.agents.device.model_policy import ModelPolicy
 from drlctl.controller.decision_text import DecisionText, describe_reported
 from drlctl.controller.figures import (
     Counts,
@@ -34,7 +34,7 @@ from drlctl.controller.figures import (
 )
 from drlctl.controller.roster import ReportingDevice
 from drlctl.envs.cost.speeds import TierSpeed
-from drlctl.policy.model_policy import ModelPolicy
+from drlctl.releases.candidate import LoadedRelease
 from drlctl.runtime.messages import DecisionOrigin, DeviceReport, Drift, Ended, Tier
 
 RECENT_S = 10.0

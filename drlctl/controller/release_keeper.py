@@ -15,10 +15,10 @@ from collections.abc import Callable
 
 import msgspec
 
-from drlctl.controller.canary import CanaryState
-from drlctl.controller.candidate import LoadedRelease
-from drlctl.controller.release_source import ReleaseSource
 from drlctl.controller.supervisor import Supervisor
+from drlctl.releases.canary import CanaryState
+from drlctl.releases.candidate import LoadedRelease
+from drlctl.releases.release_source import ReleaseSource
 from drlctl.runtime.errors import DrlctlError, InvalidRelease
 from drlctl.runtime.host.job_thread import JobThread
 from drlctl.site.releases import Order, RolloutState

@@ -32,8 +32,7 @@ import msgspec
 import numpy as np
 from msgspec.structs import replace
 
-from drlctl.controller.canary import CanaryState, Verdict
-from drlctl.controller.candidate import Candidate, LoadedRelease
+from drlctl.agents.device.model_policy import REFUSAL
 from drlctl.controller.downloads import Downloads
 from drlctl.controller.history import DecisionBasis, History
 from drlctl.controller.holdings import Holdings
@@ -42,10 +41,11 @@ from drlctl.controller.metrics import Metrics
 from drlctl.controller.recorder import Recorded, Recorder
 from drlctl.controller.roster import ReportingDevice, Sender
 from drlctl.controller.starts import NOT_LOADED, StartingMachines
-from drlctl.controller.votes import MAX_PAIRS, NUM_PAIRS
 from drlctl.envs.cost.speeds import TierSpeed, read_reported_speeds
 from drlctl.monitoring.health import blame, judge_node
-from drlctl.policy.model_policy import REFUSAL
+from drlctl.releases.canary import CanaryState, Verdict
+from drlctl.releases.candidate import Candidate, LoadedRelease
+from drlctl.releases.votes import MAX_PAIRS, NUM_PAIRS
 from drlctl.runtime.core.device.routes import hide_neighbour
 from drlctl.runtime.core.policy import DEFAULT_LIMITS, decode_limits
 from drlctl.runtime.host.logs import log_state

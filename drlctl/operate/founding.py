@@ -17,8 +17,8 @@ from typing import NamedTuple
 
 from msgspec.structs import replace
 
+from drlctl.agents.device.model_policy import ModelPolicy
 from drlctl.agents.learned.bundle import find_outdated, load_bundle, read_bundle
-from drlctl.console.output import ProgressLine, note
 from drlctl.envs.scenario import Scenario, list_shipped_scenarios, load_scenario
 from drlctl.http_server.server import parse_host_port
 from drlctl.operate.init_record import (
@@ -30,9 +30,9 @@ from drlctl.operate.init_record import (
     save_init_record,
 )
 from drlctl.operate.member_config import make_node_config
-from drlctl.operate.publishing import change_site_config, publish, serves_network
-from drlctl.policy.model_policy import ModelPolicy
+from drlctl.releases.publishing import change_site_config, publish, serves_network
 from drlctl.runtime.artifacts.manifest import load_manifest
+from drlctl.runtime.console.output import ProgressLine, note
 from drlctl.runtime.errors import InvalidConfig, InvalidInput, describe_unknown_name
 from drlctl.runtime.host.progress import Progress
 from drlctl.runtime.keys.identity import OwnKey, generate_seed

@@ -18,20 +18,20 @@ from pathlib import Path
 
 from msgspec.structs import replace
 
+from drlctl.agents.device.model_policy import ModelPolicy
+from drlctl.agents.device.named_policies import allow_policy
 from drlctl.agents.learned.bundle import Bundle
-from drlctl.console.output import note
 from drlctl.envs.live.emulated_model import ensure_emulated_models
 from drlctl.envs.live.system import LiveSystem, connect_live
 from drlctl.envs.live.training_job import build_job_access
 from drlctl.envs.scenario import Scenario
 from drlctl.operate.founding import prepare_node, prepare_site
-from drlctl.operate.publishing import publish
 from drlctl.operate.services import make_controller_unit, make_node_unit, start_unit
 from drlctl.operate.site_launcher import start_launcher
-from drlctl.policy.model_policy import ModelPolicy
-from drlctl.policy.named_policies import allow_policy
+from drlctl.releases.publishing import publish
 from drlctl.runtime.config.factories import identify_code
 from drlctl.runtime.config.parsing import list_named_files
+from drlctl.runtime.console.output import note
 from drlctl.runtime.host.launcher import Launcher
 from drlctl.runtime.messages import TIERS
 from drlctl.runtime.node.config import NodeConfig, make_node_configs

@@ -14,9 +14,9 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from drlctl.console.exit_codes import report
 from drlctl.monitoring.systemd import is_supervised, notify_systemd
 from drlctl.runtime.artifacts.manifest import load_manifest
+from drlctl.runtime.console.exit_codes import report
 from drlctl.runtime.core.policy import Fallback
 from drlctl.runtime.errors import DrlctlError
 from drlctl.runtime.host.logs import configure
@@ -46,7 +46,9 @@ def serve(
     fallback = _make_fallback(config)
     policies = None
     if config.tier == "device":
-        from drlctl.policy.device_policy import PolicyLoader  # a server starts sooner without it
+        from drlctl.agents.device.device_policy import (
+            PolicyLoader,  # a server starts sooner without it
+        )
 
         policies = PolicyLoader(config)
     # Neither a page nor systemd asks for the node's health.
@@ -77,7 +79,7 @@ def serve(
 def _make_fallback(config: NodeConfig) -> Fallback | None:
     if config.tier != "device" or not config.cost_model:
         return None
-    from drlctl.policy.fallback import load_fallback
+    from drlctl.agents.device.fallback import load_fallback
 
     return load_fallback(Path(config.cost_model), load_manifest(Path(config.model_dirs[0])).model)
 

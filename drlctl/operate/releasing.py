@@ -17,15 +17,15 @@ import msgspec
 from msgspec.structs import replace
 
 from drlctl.agents.learned.bundle import BundleFiles
-from drlctl.console.output import ProgressLine
-from drlctl.experiments.studies.fit.run import TrainedVersion
-from drlctl.operate.publishing import publish
+from drlctl.releases.publishing import publish
 from drlctl.runtime.artifacts.release import Release
+from drlctl.runtime.console.output import ProgressLine
 from drlctl.runtime.errors import InvalidRelease
 from drlctl.runtime.host.advice import quote
 from drlctl.runtime.messages import RolloutView
 from drlctl.runtime.messages.releases import INTERRUPTED
 from drlctl.runtime.models.registry import switch_version
+from drlctl.runtime.training.federated.versions import TrainedVersion
 from drlctl.site.folder import is_served
 from drlctl.site.releases import Order, ReleaseFolder, RolloutMode, RolloutState
 from drlctl.site.site_config import list_values
@@ -69,7 +69,7 @@ def release_trained(
     Raises InvalidRelease unless it is better than the version that the site serves and harms no
     class or client, and like `check_trained` and `publish`.
     """
-    from drlctl.operate.versions.verdict import check_trained  # it imports scipy
+    from drlctl.releases.versions.verdict import check_trained  # it imports scipy
 
     override = f"`drlctl release {quote(version.folder)} --force` releases it anyway"
     if not version.comparison.is_better:

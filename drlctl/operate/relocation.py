@@ -9,8 +9,8 @@ import os
 from pathlib import Path
 from typing import Literal
 
-from drlctl.console.output import note
 from drlctl.operate.services import list_units
+from drlctl.runtime.console.output import note
 from drlctl.runtime.storage.files import find_unmoved_dir, get_data_dir, get_user_dir
 from drlctl.site.folder import NODE_NAME, UP_NAME, is_occupied, is_served
 from drlctl.site.inventory import has_foreign_files

@@ -7,7 +7,7 @@ import queue
 import time
 from collections.abc import Callable, Iterable
 
-from drlctl.console.output import pause_progress
+from drlctl.runtime.console.output import pause_progress
 from drlctl.runtime.errors import SystemFailure
 from drlctl.runtime.host.child import Process
 from drlctl.runtime.host.logs import log_state

@@ -12,8 +12,8 @@ from pathlib import Path
 from types import MappingProxyType
 from typing import NamedTuple
 
-from drlctl.console.output import ProgressLine
 from drlctl.operate.restarts import keep_running
+from drlctl.runtime.console.output import ProgressLine
 from drlctl.runtime.errors import InvalidConfig
 from drlctl.runtime.host.child import Process
 from drlctl.runtime.host.launcher import PYTHON_MODULE, Launcher

@@ -11,7 +11,7 @@ SITE_MODULES = (
     "drlctl.operate.joined_node",
     "drlctl.operate.services",
     "drlctl.frontends.http.frontend",
-    "drlctl.policy.device_policy",
+    "drlctl.agents.device.device_policy",
     "filelock",
     "numpy.random",
     "uvloop",

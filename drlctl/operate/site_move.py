@@ -11,8 +11,8 @@ from pathlib import Path
 
 from drlctl.operate.founding import find_edge_address
 from drlctl.operate.move import Moved, move
-from drlctl.operate.publishing import publish
 from drlctl.operate.releasing import follow
+from drlctl.releases.publishing import publish
 from drlctl.runtime.artifacts.release import ReleasedMove
 from drlctl.runtime.errors import InvalidRelease
 from drlctl.runtime.keys.identity import split_address

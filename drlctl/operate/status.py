@@ -11,10 +11,10 @@ from threading import Event
 import msgspec
 from msgspec.structs import replace
 
-from drlctl.console.output import ProgressLine
 from drlctl.frontends.cameras.reports import CamerasStates
 from drlctl.monitoring.health import blame, group_problems, judge_node
 from drlctl.monitoring.route_map import build_route_map
+from drlctl.runtime.console.output import ProgressLine
 from drlctl.runtime.errors import MalformedMessage, OtherVersion
 from drlctl.runtime.keys.identity import split_address
 from drlctl.runtime.messages import (

@@ -12,10 +12,10 @@ from collections import Counter
 from collections.abc import Sequence
 from typing import TextIO
 
-from drlctl.experiments.output.report import Grid
-from drlctl.experiments.output.terminal import print_grid, print_lines
 from drlctl.monitoring.route_map import group_names, summarise_names
 from drlctl.operate.status import Silent, SystemStatus
+from drlctl.runtime.console.report import Grid
+from drlctl.runtime.console.terminal import print_grid, print_lines
 from drlctl.runtime.keys.identity import split_address
 from drlctl.runtime.messages import (
     ANSWERED,

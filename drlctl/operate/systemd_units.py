@@ -16,9 +16,9 @@ from collections.abc import Sequence
 from importlib import resources
 from pathlib import Path
 
-from drlctl.console.output import ProgressLine, pause_progress
 from drlctl.operate.services import Unit
 from drlctl.runtime.config.code_files import list_code_files
+from drlctl.runtime.console.output import ProgressLine, pause_progress
 from drlctl.runtime.errors import SystemFailure
 from drlctl.runtime.storage.files import get_user_id
 from drlctl.runtime.training.access import list_allowed_names

@@ -25,11 +25,11 @@ from msgspec.structs import replace
 from drlctl.agents.heuristics.queue_price import QueuePrice
 from drlctl.agents.heuristics.selection import Static
 from drlctl.agents.learned.policy import BundlePolicy
+from drlctl.agents.rollout import EvaluatedPolicy, PlayedEpisode
 from drlctl.envs.cost.model import build_cost_model
 from drlctl.envs.pairing import ProfiledScenario
 from drlctl.envs.system import SystemStep
 from drlctl.envs.workload import BackgroundConfig, draw_requests
-from drlctl.experiments.running.rollout import EvaluatedPolicy, PlayedEpisode
 from drlctl.runtime.artifacts.examples import EXAMPLES_NAME, load_sample, save_examples
 from drlctl.runtime.artifacts.manifest import load_manifest
 from drlctl.runtime.config.factories import identify_code

@@ -30,20 +30,20 @@ from typing import Any
 import msgspec
 import numpy as np
 
+from drlctl.agents.device.named_policies import PATIENCE_S, NamedPolicyProcess
 from drlctl.agents.heuristics.queue_price import QueuePrice
 from drlctl.agents.heuristics.selection import Static
 from drlctl.agents.learned.bundle import BundleFiles, open_bundle
 from drlctl.agents.learned.policy import BundlePolicy
 from drlctl.agents.own_policies import find_heuristic
 from drlctl.agents.policy import NoDecision, Policy
+from drlctl.agents.rollout import PlayedEpisode, run_episode
 from drlctl.envs.cost.model import CostModel
 from drlctl.envs.cost.owner_rules import OwnerRules
 from drlctl.envs.cost.speeds import fit_to_speeds, read_reported_speeds
 from drlctl.envs.live.system import LiveSystem
 from drlctl.envs.scenario import Scenario
 from drlctl.envs.workload import SampledRequests
-from drlctl.experiments.running.rollout import PlayedEpisode, run_episode
-from drlctl.policy.named_policies import PATIENCE_S, NamedPolicyProcess
 from drlctl.runtime.artifacts.examples import EXAMPLES_NAME, load_examples
 from drlctl.runtime.artifacts.manifest import Manifest
 from drlctl.runtime.config.factories import identify_code

@@ -28,7 +28,7 @@ from typing import Literal
 import msgspec
 from msgspec.structs import replace
 
-from drlctl.policy.model_policy import ModelPolicy, open_policy, pack_policy
+from drlctl.agents.device.model_policy import ModelPolicy, open_policy, pack_policy
 from drlctl.runtime.artifacts.manifest import (
     MANIFEST_NAME,
     Manifest,

@@ -22,7 +22,6 @@ from msgspec.structs import replace
 from drlctl.agents.learned.bundle import load_bundle
 from drlctl.agents.training.folder import CURVE_NAME, read_curve
 from drlctl.agents.tuning.queue_factors import add_queue_factors
-from drlctl.console.output import note
 from drlctl.envs.cost.ranges import compute_median_rate
 from drlctl.envs.scenario import Scenario
 from drlctl.envs.simulation.supported import (
@@ -31,24 +30,26 @@ from drlctl.envs.simulation.supported import (
     list_unmodelled,
 )
 from drlctl.envs.stress_episode import write_stress_episode
+from drlctl.experiments.compare.evaluate import adapt_for_evaluation
+from drlctl.experiments.compare.matchup import open_live_matchup
+from drlctl.experiments.compare.policies import LEARNED
+from drlctl.experiments.compare.report.comparison import compare
+from drlctl.experiments.compare.report.episodes import write_episodes
+from drlctl.experiments.compare.report.simulated import FIRST_SEED, choose_simulator
+from drlctl.experiments.compare.report.summarise import summarise
+from drlctl.experiments.compare.report.summary import Summary, select_heuristics
+from drlctl.experiments.compare.rivals import list_rivals
+from drlctl.experiments.compare.simulation import SimulatedPart, simulate_part
+from drlctl.experiments.profiles.profiling import ensure_pair
 from drlctl.experiments.results.runs import RunFolder, create_run
-from drlctl.experiments.running.evaluate import adapt_for_evaluation
-from drlctl.experiments.studies.policies.comparison import compare
-from drlctl.experiments.studies.policies.episodes import write_episodes
-from drlctl.experiments.studies.policies.simulated import FIRST_SEED, choose_simulator
-from drlctl.experiments.studies.policies.summarise import summarise
-from drlctl.experiments.studies.policies.summary import Summary, select_heuristics
 from drlctl.experiments.studies.reports import write_report
+from drlctl.operate.local_site import launch_live_site
+from drlctl.runtime.console.output import note
 from drlctl.runtime.host.imports import import_for_good
 from drlctl.runtime.host.progress import Progress, scale_progress
 from drlctl.runtime.models.build import ensure_model
 from drlctl.runtime.profiling.profile import Profile, save_profile
 from drlctl.runtime.storage.files import write_json
-from drlctl.workflows.comparison.matchup import open_live_matchup
-from drlctl.workflows.comparison.policies import LEARNED
-from drlctl.workflows.comparison.rivals import list_rivals
-from drlctl.workflows.comparison.simulation import SimulatedPart, simulate_part
-from drlctl.workflows.profiles.profiling import ensure_pair
 
 NUM_STEPS = 5
 NUM_EPISODES = {"compiled": 250, "event-driven": 50}
@@ -312,6 +313,11 @@ def _run_live(
     run.save_scenario(scenario)
     names = [baseline, *list_rivals(scenario, profile)]
     with open_live_matchup(
-        scenario, profile, names, bundle, scale_progress(progress, 0.0, 0.1)
+        scenario,
+        profile,
+        names,
+        bundle,
+        scale_progress(progress, 0.0, 0.1),
+        launch_site=launch_live_site,
     ) as matchup:
         return compare(matchup, run, scale_progress(progress, 0.1, 1.0))

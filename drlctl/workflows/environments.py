@@ -26,6 +26,7 @@ from drlctl.envs.scenario import Scenario, load_scenario
 from drlctl.envs.simulation.event_driven.system import EventSystem
 from drlctl.envs.tasks import TASKS, get_task
 from drlctl.envs.vector_env import OffloadVectorEnv
+from drlctl.experiments.profiles.profiling import ensure_pair
 from drlctl.runtime.errors import InvalidInput, InvalidProfile, UnknownModel, describe_unknown_name
 from drlctl.runtime.host.extras import needs_extra
 from drlctl.runtime.messages import Decision
@@ -34,8 +35,7 @@ from drlctl.runtime.profiling.profile import Profile
 from drlctl.site.devices import SiteDevice, ask_status
 from drlctl.site.folder import find_site_dir
 from drlctl.workflows.modelling.building import resolve_model
-from drlctl.workflows.profiles.profiling import ensure_pair
-from drlctl.workflows.training.measured_site import fit_site_scenario
+from drlctl.workflows.site.measured_site import fit_site_scenario
 
 if TYPE_CHECKING:
     from drlctl.agents.wrappers.vecenv import SB3VecEnv

@@ -24,6 +24,7 @@ import msgspec
 import numpy as np
 from msgspec.structs import asdict, replace
 
+from drlctl.agents.device.model_policy import PRETRAINED, ModelPolicy
 from drlctl.agents.heuristics import HEURISTICS
 from drlctl.client.client import AsyncClient
 from drlctl.client.request_inputs import Data
@@ -31,8 +32,7 @@ from drlctl.envs.scenario import Scenario
 from drlctl.envs.workload import draw_requests
 from drlctl.http_server.connection import HttpRequest, HttpResponse
 from drlctl.http_server.server import HttpServer
-from drlctl.operate.publishing import publish
-from drlctl.policy.model_policy import PRETRAINED, ModelPolicy
+from drlctl.releases.publishing import publish
 from drlctl.runtime.artifacts.examples import load_sample
 from drlctl.runtime.artifacts.manifest import Manifest, load_manifest
 from drlctl.runtime.config.factories import identify_code

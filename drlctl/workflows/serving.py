@@ -15,20 +15,20 @@ from msgspec.structs import replace
 from PIL import Image
 
 from drlctl.agents.learned.bundle import Bundle
-from drlctl.console.output import ProgressLine
 from drlctl.envs.scenario import Scenario, load_scenario, override_settings
+from drlctl.experiments.profiles.profiling import adapt_to_model
 from drlctl.frontends.inference_protocol import encode_outputs
 from drlctl.http_server.server import parse_host_port
 from drlctl.operate.local_site import find_free_port
 from drlctl.runtime.artifacts.examples import load_examples
 from drlctl.runtime.artifacts.manifest import Manifest, load_manifest
+from drlctl.runtime.console.output import ProgressLine
 from drlctl.runtime.errors import InvalidConfig
 from drlctl.runtime.host.advice import set_advised_site
 from drlctl.runtime.inference.own_inputs import OwnInputs
 from drlctl.runtime.models.build import ensure_model, ensure_models
 from drlctl.site.folder import find_site_dir, get_temporary_site_dir, occupy
 from drlctl.workflows.modelling.sites import remember_site
-from drlctl.workflows.profiles.profiling import adapt_to_model
 
 
 def choose_scenario(

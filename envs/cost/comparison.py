@@ -1,6 +1,6 @@
 """Compares ended requests with their predicted times, and computes their cost.
 
-A device uses the times to notice drift (drlctl/policy/drift.py), and the calibration uses them to
+A device uses the times to notice drift (agents/device/drift.py), and the calibration uses them to
 correct the speeds of a profile. A `Part` is what is compared: the whole latency, or the computing
 time of one tier.
 """

@@ -197,7 +197,7 @@ class CostModel(msgspec.Struct, frozen=True, kw_only=True, dict=True, omit_defau
     link_ranges: tuple[LinkRange, ...] = ()
     """The expected ranges of uplink and wan.
 
-    A link outside its range has drifted (drlctl/policy/drift.py); empty: unknown.
+    A link outside its range has drifted (agents/device/drift.py); empty: unknown.
     """
     shortest_gap_s: float = 0.0
     """Mean time between two requests in the heaviest bursts of training.

@@ -1,7 +1,7 @@
 """The range of link rates, delays and request rates that a policy meets in its training.
 
 The trained policy's cost model stores this range. A device that finds itself far outside of it
-calls that drift, and lets a heuristic decide in place of the network (drlctl/policy/drift.py). This
+calls that drift, and lets a heuristic decide in place of the network (agents/device/drift.py). This
 module only computes the range from the scenario. The share `training.varied_share` of the episodes
 is varied: it has other links and loads than the scenario's, which widens the range.
 """

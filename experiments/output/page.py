@@ -11,7 +11,8 @@ from html import escape
 from itertools import groupby
 from pathlib import Path
 
-from drlctl.experiments.output.report import (
+from drlctl.experiments.output.table_layout import SCREENS, Screen, divide_columns, measure_wrapped
+from drlctl.runtime.console.report import (
     Block,
     Cell,
     Facts,
@@ -23,7 +24,6 @@ from drlctl.experiments.output.report import (
     Source,
     Text,
 )
-from drlctl.experiments.output.table_layout import SCREENS, Screen, divide_columns, measure_wrapped
 from drlctl.runtime.host.progress import Progress, divide_progress, ignore_progress
 from drlctl.runtime.host.safe_text import make_printable
 from drlctl.runtime.storage.files import write_atomically

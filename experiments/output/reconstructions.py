@@ -2,26 +2,40 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
+from functools import partial
 from pathlib import Path
+from typing import TYPE_CHECKING
 
 import numpy as np
 
 from drlctl.experiments.output.style import COLUMN_INCHES, Figure, write_figure
 
+if TYPE_CHECKING:
+    from drlctl.runtime.models.privacy.leakage import CutPrivacy
+
 LABEL_INCHES = 0.75
+NUM_SHOWN = 10
+"""Number of images in a row."""
 
 
 def write_reconstructions(
-    stem: Path, originals: np.ndarray, rows: Sequence[tuple[str, np.ndarray]]
-) -> None:
-    """Write a figure of the originals, and below them a labelled row for each partition point.
+    profile_path: Path, images: np.ndarray, privacy: Mapping[str, Sequence[CutPrivacy]]
+) -> list[Path]:
+    """Write a figure for each variant beside the profile, and return the paths of the PNGs.
 
-    The originals and the reconstructions in each row are [N, C, H, W], with values in 0..1.
-
-    Files and errors as `write_figure`.
+    A figure has the attacked images, which are uint8 [N, 1, C, H, W], and below them a labelled row
+    for each partition point. Files and errors as `write_figure`.
     """
-    write_figure(stem, lambda: _draw_grid([("original", originals), *rows], len(originals)))
+    originals = images[:NUM_SHOWN, 0] / 255.0
+    paths = []
+    for variant, cuts in privacy.items():
+        rows = [(f"cut {cut.cut}\nNMSE {cut.nmse:.2f}", cut.guesses) for cut in cuts[1:]]
+        path = profile_path.with_name(f"{profile_path.stem}-reconstructed-{variant}.png")
+        draw = partial(_draw_grid, [("original", originals), *rows], len(originals))
+        write_figure(path.with_suffix(""), draw)
+        paths.append(path)
+    return paths
 
 
 def _draw_grid(rows: Sequence[tuple[str, np.ndarray]], num: int) -> Figure:

@@ -8,7 +8,7 @@ from pathlib import Path
 from typing import Any
 
 from drlctl.experiments.output.palette import GRID, INK, PAPER, SOFT
-from drlctl.experiments.output.report import Plot, Source
+from drlctl.runtime.console.report import Plot, Source
 from drlctl.runtime.host.extras import make_extra_error
 from drlctl.runtime.storage.files import write_atomically
 

@@ -9,7 +9,7 @@ from __future__ import annotations
 import re
 from typing import NamedTuple
 
-from drlctl.experiments.output.report import Cell, Grid
+from drlctl.runtime.console.report import Cell, Grid
 
 PADDING_CHARS = 1.5
 SWATCH_CHARS = 2

@@ -17,7 +17,7 @@ from typing import Any
 
 import msgspec
 
-from drlctl.experiments.output.report import Grid, Report, Sheet
+from drlctl.runtime.console.report import Grid, Report, Sheet
 from drlctl.runtime.host.safe_text import make_printable
 from drlctl.runtime.messages import TIERS
 from drlctl.runtime.storage.files import write_atomically

@@ -4,19 +4,19 @@ from __future__ import annotations
 
 from typing import Any
 
+from drlctl.experiments.compare.report.comparison import summarise_run
+from drlctl.experiments.compare.report.report import make_run_report
+from drlctl.experiments.compare.report.sweep import SWEEP_NAME, make_sweep_report, read_sweep
 from drlctl.experiments.output.page import write_page
-from drlctl.experiments.output.report import Report
 from drlctl.experiments.output.tables import write_tables
 from drlctl.experiments.results.runs import JOBS_NAME, RunFolder
 from drlctl.experiments.studies.fit.report import make_fit_report
 from drlctl.experiments.studies.fit.run import read_fit_run
 from drlctl.experiments.studies.levels.report import LevelsRun, make_level_report
-from drlctl.experiments.studies.policies.comparison import summarise_run
-from drlctl.experiments.studies.policies.report import make_run_report
-from drlctl.experiments.studies.policies.sweep import SWEEP_NAME, make_sweep_report, read_sweep
 from drlctl.experiments.studies.techniques.effects import EFFECTS_NAME, Effect
 from drlctl.experiments.studies.techniques.report import make_technique_report
 from drlctl.experiments.studies.video.report import VIDEO_NAME, VideoRun, make_video_report
+from drlctl.runtime.console.report import Report
 from drlctl.runtime.errors import InvalidInput
 from drlctl.runtime.host.progress import Progress, ignore_progress
 from drlctl.runtime.storage.files import read_json

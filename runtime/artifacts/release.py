@@ -30,7 +30,7 @@ class ReleasedModel(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class ReleasedPolicy(msgspec.Struct, frozen=True, kw_only=True):
-    """The policy of one model (drlctl/policy/model_policy.py)."""
+    """The policy of one model (agents/device/model_policy.py)."""
 
     digest: Digest
     files: tuple[StoredFile, ...]

@@ -2,7 +2,7 @@
 
 A `DevicePolicy` decides the requests for one model. Its `Fallback` is a heuristic that decides when
 the policy gives no decision. A `PolicyStore` makes a DevicePolicy from the files of a release. A
-bundle is a learned policy as files. drlctl/policy/device_policy.py implements these interfaces.
+bundle is a learned policy as files. agents/device/device_policy.py implements these interfaces.
 
 A cost model predicts the time and energy of decisions. Drift means that measurements are far from
 these predictions. An `Allowance` says which lossy choices, those that can change a response, the

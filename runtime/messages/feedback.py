@@ -176,7 +176,7 @@ class DecisionOrigin(msgspec.Struct, frozen=True, kw_only=True, array_like=True)
 class Drift(msgspec.Struct, frozen=True, kw_only=True):
     """The time that a part currently takes, and the time that the policy expects of it.
 
-    See drlctl/policy/drift.py.
+    See agents/device/drift.py.
     """
 
     part: Part

@@ -96,7 +96,7 @@ class NodeConfig(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_field
     allowed_policies: tuple[str, ...] = ()
     """The classes and agents that a release may name on a device.
 
-    See drlctl/policy/named_policies.py.
+    See agents/device/named_policies.py.
     """
     topology: Topology = Topology()
     backend: BackendConfig = BackendConfig()

@@ -247,7 +247,7 @@ def test_learning(run: Run) -> None:
 
 
 def test_tasks(run: Run, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("drlctl.workflows.spread.count_usable_processors", lambda: 1)
+    monkeypatch.setattr("drlctl.experiments.spread.count_usable_processors", lambda: 1)
     table = run(
         "tasks drlctl/EarlyExit-v0 --seeds 1 --steps 256", NUM_ENVS=16, CHECKPOINT_SHARES=(0.0,)
     )

@@ -15,7 +15,7 @@ import typer
 from typer.testing import CliRunner
 
 from drlctl.cli import app
-from drlctl.experiments.output.terminal import wrap_line
+from drlctl.runtime.console.terminal import wrap_line
 from drlctl.runtime.host import advice
 from drlctl.runtime.host.advice import COMMAND, add_site, quote
 

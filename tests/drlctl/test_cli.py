@@ -17,15 +17,15 @@ import pytest
 import typer
 
 from drlctl.cli import GROUPS, app
-from drlctl.console.completion import (
+from drlctl.commands.completion import (
     complete_bundle,
     complete_model,
     complete_policy,
     complete_scenario,
 )
-from drlctl.console.exit_codes import EXIT_CODES
 from drlctl.envs.scenario import list_shipped_scenarios
 from drlctl.runtime import errors
+from drlctl.runtime.console.exit_codes import EXIT_CODES
 from tests.support.live.cli import RunHere
 from tests.support.live.processes import ENVIRONMENT, run_cli
 

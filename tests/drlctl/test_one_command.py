@@ -95,7 +95,7 @@ def test_train_keeps_the_slo_for_a_slow_model(
     def stop(scenario: Scenario, _: object) -> None:
         raise InvalidConfig(f"{scenario.workload.deadline_s} s, {scenario.workload.rate_per_s}/s")
 
-    monkeypatch.setattr("drlctl.workflows.profiles.profiling.profile_live", stop)
+    monkeypatch.setattr("drlctl.experiments.profiles.profiling.profile_live", stop)
     monkeypatch.setattr("drlctl.runtime.artifacts.manifest.Manifest.full_reference_s", 0.03)
     assert "error: 0.7 s, 5.0/s" in run_here("train", "net.onnx", option, cwd=tmp_path).stderr
 

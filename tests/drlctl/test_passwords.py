@@ -13,7 +13,7 @@ import pytest
 from drlctl.envs.scenario import load_scenario
 from drlctl.experiments.results.runs import create_run
 from drlctl.operate.founding import prepare_site
-from drlctl.operate.publishing import publish
+from drlctl.releases.publishing import publish
 from drlctl.runtime.errors import InvalidConfig
 from drlctl.runtime.host.logs import JsonLines, TextLines
 from drlctl.runtime.host.passwords import hide_passwords

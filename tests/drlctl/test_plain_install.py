@@ -192,7 +192,7 @@ import sys
 import gymnasium
 import drlctl
 from drlctl.envs.scenario import load_scenario
-from drlctl.workflows.profiles.files import find_pair
+from drlctl.experiments.profiles.files import find_pair
 
 for name in sys.argv[1:]:
     assert find_pair(load_scenario(name)) is not None  # as `train` and `evaluate` find the profile

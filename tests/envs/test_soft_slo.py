@@ -7,6 +7,7 @@ from pathlib import Path
 import numpy as np
 import pytest
 
+from drlctl.agents.rollout import PlayedEpisode
 from drlctl.envs.cost.comparison import RequestComparer
 from drlctl.envs.cost.model import build_cost_model
 from drlctl.envs.live.system import launch_live
@@ -18,10 +19,9 @@ from drlctl.envs.simulation.compiled.simulator import VectorSim
 from drlctl.envs.simulation.event_driven.batch import EventSim
 from drlctl.envs.simulation.event_driven.system import EventSystem
 from drlctl.envs.system import System
+from drlctl.experiments.compare.make_records import Annotator, RecordSources
 from drlctl.experiments.results.columns import tabulate_records
 from drlctl.experiments.results.metrics import Figures, measure
-from drlctl.experiments.running.make_records import Annotator, RecordSources
-from drlctl.experiments.running.rollout import PlayedEpisode
 from drlctl.runtime.errors import InvalidConfig
 from drlctl.runtime.messages import Ended, Outcome
 from drlctl.site.site_config import apply_settings, check_change

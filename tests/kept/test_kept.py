@@ -12,9 +12,9 @@ import msgspec
 import numpy as np
 import pytest
 
+from drlctl.agents.device.model_policy import open_policy
 from drlctl.agents.learned.bundle import load_bundle, read_bundle
 from drlctl.agents.learned.policy import BundlePolicy
-from drlctl.policy.model_policy import open_policy
 from drlctl.runtime.artifacts.manifest import FORMAT, load_manifest
 from drlctl.runtime.artifacts.version import NOT_IN_VERSION
 from drlctl.runtime.core.policy import DEFAULT_LIMITS, decode_limits

@@ -44,7 +44,7 @@ from benchmarks.performance.forms.cases import (
 from benchmarks.performance.forms.interfaces import ADDRESS, Send, open_interface
 from benchmarks.tables import Recorder
 from drlctl.operate.founding import issue_token
-from drlctl.operate.publishing import publish
+from drlctl.releases.publishing import publish
 
 MBIT_PER_S = 2
 SLOWDOWN = 4

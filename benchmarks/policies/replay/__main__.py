@@ -15,10 +15,10 @@ from benchmarks.policies.replay.report import replay_report
 from benchmarks.policies.replay.settings import load_replay, shipped_replays
 from drlctl.agents.heuristics import HEURISTICS
 from drlctl.agents.own_policies import import_policies
-from drlctl.console.output import ProgressLine, note, show
 from drlctl.experiments.output.page import write_page
 from drlctl.experiments.output.tables import write_tables
 from drlctl.experiments.results.runs import RunFolder
+from drlctl.runtime.console.output import ProgressLine, note, show
 from drlctl.runtime.errors import DrlctlError
 from drlctl.runtime.storage.files import read_json
 

@@ -14,6 +14,7 @@ from benchmarks.policies.replay.measures import MEASURES
 from benchmarks.policies.replay.settings import FILE_NAME, DecisionConfig, Experiment, Folder
 from drlctl.agents.heuristics import HeuristicFactory
 from drlctl.agents.policy import Policy
+from drlctl.agents.rollout import run_episode
 from drlctl.envs.cost.model import CostModel
 from drlctl.envs.cost.predictor import Predictor
 from drlctl.envs.pairing import pair
@@ -21,7 +22,6 @@ from drlctl.envs.scenario import merge_tables
 from drlctl.envs.simulation.event_driven.system import EventSystem
 from drlctl.experiments.results.columns import Results
 from drlctl.experiments.results.runs import RunFolder, create_run
-from drlctl.experiments.running.rollout import run_episode
 from drlctl.runtime.errors import InvalidConfig, InvalidDecision, describe_unknown_name
 from drlctl.runtime.host.progress import Progress
 from drlctl.runtime.messages import Decision, Observation

@@ -7,7 +7,7 @@ from collections.abc import Sequence
 from benchmarks.policies.replay.measures import MEASURES
 from benchmarks.policies.replay.play import PlayedExperiment, PlayedRow
 from benchmarks.policies.replay.settings import Replay
-from drlctl.experiments.output.report import Grid, Report, Section, Sheet, Text
+from drlctl.runtime.console.report import Grid, Report, Section, Sheet, Text
 
 EQUAL = 0.005
 """Smaller relative differences are none."""

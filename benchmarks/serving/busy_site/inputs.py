@@ -170,7 +170,7 @@ def measure_privacy(work: Path) -> None:
 
     With so few images the attack is weak, so it only tells them from the raw input.
     """
-    from drlctl.operate.privacy import attack_model  # these import torch
+    from drlctl.releases.privacy import attack_model  # these import torch
     from drlctl.runtime.models.privacy.reconstruction import AttackSpec
 
     folder = find_model_folder(work, "classifier")

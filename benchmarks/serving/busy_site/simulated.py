@@ -36,12 +36,12 @@ from benchmarks.serving.busy_site.situations import (
     Situation,
 )
 from benchmarks.tables import Recorder
+from drlctl.agents.device.device_policy import RunningPolicy
+from drlctl.agents.device.model_policy import ModelPolicy
+from drlctl.agents.device.pretrained import SCENARIO, make_general_policy, measure_reference
 from drlctl.envs.scenario import load_scenario
 from drlctl.envs.simulation.event_driven.clock import Clock
 from drlctl.envs.simulation.event_driven.node import VirtualNode
-from drlctl.policy.device_policy import RunningPolicy
-from drlctl.policy.model_policy import ModelPolicy
-from drlctl.policy.pretrained import SCENARIO, make_general_policy, measure_reference
 from drlctl.runtime.artifacts.losses import EXITS, estimate_agreement, find_techniques, name_choice
 from drlctl.runtime.artifacts.manifest import Manifest, load_manifest
 from drlctl.runtime.core.events import (

@@ -19,7 +19,7 @@ from benchmarks.serving.busy_site.sequences import LONG_BYTES
 from benchmarks.serving.busy_site.situations import DEADLINE_S, SERVER_S, SPEEDS, Situation, Tuning
 from drlctl.controller.recorder import read_by_device
 from drlctl.site.folder import get_measured_dir
-from drlctl.workflows.training.measured_site import FEWEST_REQUESTS
+from drlctl.workflows.site.measured_site import FEWEST_REQUESTS
 
 PORTS = {name: 8000 + 10 * index for index, name in enumerate(SPEEDS)}
 """Machine -> the first of its ten ports, which takes HTTP."""

@@ -15,8 +15,8 @@ from benchmarks.serving.outages.physics import OutagePhysics
 from benchmarks.serving.outages.situations import MODEL, Situation
 from benchmarks.serving.sites.nodes import SimulatedHost, SiteNodes, load_site_scenario
 from benchmarks.serving.sites.spec import ModelSpec
-from drlctl.policy.model_policy import ModelPolicy
-from drlctl.policy.pretrained import make_general_policy
+from drlctl.agents.device.model_policy import ModelPolicy
+from drlctl.agents.device.pretrained import make_general_policy
 from drlctl.runtime.artifacts.losses import Evidence
 from drlctl.runtime.artifacts.manifest import (
     ImageInput,

@@ -17,12 +17,12 @@ from msgspec.structs import replace
 
 from benchmarks.serving.sites.physics import Computation, SitePhysics
 from benchmarks.serving.sites.spec import VARIANT_TIMES, ModelSpec, SiteSpec
+from drlctl.agents.device.device_policy import RunningPolicy
+from drlctl.agents.device.model_policy import ModelPolicy
+from drlctl.agents.device.pretrained import SCENARIO, make_general_policy
 from drlctl.envs.scenario import Scenario, load_scenario
 from drlctl.envs.simulation.event_driven.node import VirtualNode
 from drlctl.frontends.http.api import MAX_UNANSWERED
-from drlctl.policy.device_policy import RunningPolicy
-from drlctl.policy.model_policy import ModelPolicy
-from drlctl.policy.pretrained import SCENARIO, make_general_policy
 from drlctl.runtime.artifacts.manifest import (
     ImageInput,
     Manifest,

@@ -18,6 +18,7 @@ import msgspec
 import numpy as np
 from msgspec.structs import replace
 
+from drlctl.agents.device.model_policy import ModelPolicy
 from drlctl.agents.learned.policy import BundlePolicy
 from drlctl.controller.dashboard.snapshot import RequestRow, make_row
 from drlctl.controller.dashboard.steps import Step, find_course, list_steps, measure_wait_s
@@ -32,7 +33,6 @@ from drlctl.envs.cost.model import CostModel
 from drlctl.envs.cost.predictor import Predictor
 from drlctl.envs.cost.speeds import fit_to_speeds
 from drlctl.envs.observation_batch import RawState
-from drlctl.policy.model_policy import ModelPolicy
 from drlctl.runtime.messages import (
     ANSWERED,
     PATH,

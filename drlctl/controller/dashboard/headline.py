@@ -5,10 +5,10 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Mapping, Sequence
 
+from drlctl.agents.device.model_policy import ModelPolicy
 from drlctl.controller.decision_text import describe_reported
 from drlctl.controller.history import RECENT_S, STEP_S, History, Request
 from drlctl.controller.roster import ReportingDevice
-from drlctl.policy.model_policy import ModelPolicy
 from drlctl.runtime.messages import ANSWERED, DeviceReport, Ended
 
 

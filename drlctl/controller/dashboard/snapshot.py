@@ -12,6 +12,7 @@ from collections.abc import Mapping, Sequence
 import msgspec
 from msgspec.structs import replace
 
+from drlctl.agents.device.model_policy import ModelPolicy
 from drlctl.controller.dashboard.headline import write_headline
 from drlctl.controller.dashboard.training import JobCurves
 from drlctl.controller.decision_text import DecisionText, describe_decider, describe_reported
@@ -26,7 +27,6 @@ from drlctl.controller.roster import ReportingDevice
 from drlctl.controller.summary import map_routes
 from drlctl.controller.supervisor import Supervisor, join_names
 from drlctl.monitoring.health import shorten_problems
-from drlctl.policy.model_policy import ModelPolicy
 from drlctl.runtime.host.advice import add_site
 from drlctl.runtime.messages import DeviceReport, RolloutView, Status
 from drlctl.runtime.messages.health import Problem

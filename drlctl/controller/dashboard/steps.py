@@ -7,9 +7,9 @@ from typing import Literal
 
 import msgspec
 
+from drlctl.agents.device.model_policy import ModelPolicy
 from drlctl.controller.decision_text import describe_decider, describe_reported
 from drlctl.controller.history import Request
-from drlctl.policy.model_policy import ModelPolicy
 from drlctl.runtime.messages import ANSWERED, Decision, Ended, Status
 from drlctl.runtime.messages.feedback import NOTABLE_SHARE, AttemptReport, Course, DecisionReport
 from drlctl.runtime.messages.verdict import format_time

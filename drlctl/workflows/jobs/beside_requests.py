@@ -20,14 +20,14 @@ from pathlib import Path
 
 from msgspec.structs import replace
 
-from drlctl.console.output import note
 from drlctl.envs.live.training_job import LiveJob, make_live_job
 from drlctl.envs.scenario import Scenario
 from drlctl.envs.system import JobReport
 from drlctl.experiments.results.runs import RunFolder, create_run
-from drlctl.operate.publishing import publish
 from drlctl.operate.releasing import LOOK_S, find_rollout_end
+from drlctl.releases.publishing import publish
 from drlctl.runtime.artifacts.manifest import Manifest, load_manifest, write_manifest
+from drlctl.runtime.console.output import note
 from drlctl.runtime.errors import DrlctlError, InvalidRelease, PeerLost
 from drlctl.runtime.messages import TauSpec
 from drlctl.runtime.models.build import build_version, ensure_model
@@ -140,7 +140,7 @@ class VersionReleaser:
             self._stopping.wait(PAUSE_S)
 
     def _release_if_better(self, num_rounds: int) -> None:
-        from drlctl.operate.versions.verdict import check_trained  # imports scipy
+        from drlctl.releases.versions.verdict import check_trained  # imports scipy
         from drlctl.runtime.training.model import save_result  # imports torch
 
         config = self._job.config

@@ -7,7 +7,7 @@ from collections.abc import Callable
 import msgspec
 import numpy as np
 
-from drlctl.console.output import note
+from drlctl.runtime.console.output import note
 from drlctl.runtime.errors import InvalidConfig, InvalidDecision, InvalidModel
 from drlctl.runtime.host.extras import require
 from drlctl.runtime.host.imports import import_for_good

@@ -17,12 +17,12 @@ import msgspec
 import numpy as np
 from msgspec.structs import replace
 
-from drlctl.console.output import ProgressLine, note
 from drlctl.envs.migrations import drop_retired_keys
 from drlctl.envs.scenario import Scenario
 from drlctl.experiments.results.runs import JOBS_NAME, RunFolder, create_run, lock_run, open_run
 from drlctl.experiments.studies.fit.run import FitLedger, FitRun
 from drlctl.runtime.config.parsing import decode_config
+from drlctl.runtime.console.output import ProgressLine, note
 from drlctl.runtime.errors import InvalidConfig, InvalidInput
 from drlctl.runtime.host.advice import quote
 from drlctl.runtime.host.progress import Progress

@@ -23,11 +23,16 @@ from statistics import median
 import numpy as np
 from msgspec.structs import replace
 
-from drlctl.console.output import note
 from drlctl.envs.job_config import TAUS, JobConfig, check_beside, make_fixed_tau
 from drlctl.envs.pairing import ProfiledScenario
 from drlctl.envs.scenario import Scenario
 from drlctl.envs.workload import compute_mean_rate_per_s
+from drlctl.experiments.profiles.job_profiling import (
+    MIN_ROUNDS,
+    describe_job_profile,
+    make_wan_model,
+)
+from drlctl.runtime.console.output import note
 from drlctl.runtime.errors import DrlctlError, InvalidInput
 from drlctl.runtime.host.progress import Progress
 from drlctl.runtime.messages import FitJob, NetworkSpec, TauSpec
@@ -38,7 +43,6 @@ from drlctl.runtime.training.profile.recording import Recording
 from drlctl.workflows.jobs.machines import select_machines
 from drlctl.workflows.jobs.own_data import resolve_for_machines, run_on_machines
 from drlctl.workflows.jobs.site_job import SiteJob, locate_job, read_site_job
-from drlctl.workflows.profiles.job_profiling import MIN_ROUNDS, describe_job_profile, make_wan_model
 
 MAX_RECORDED_ROUNDS = 30
 LONGEST_RUN_S = 120.0

@@ -10,8 +10,7 @@ from pathlib import Path
 from msgspec.structs import replace
 
 from drlctl.experiments.results.runs import RunFolder
-from drlctl.experiments.studies.fit.comparison import VersionComparison
-from drlctl.experiments.studies.fit.run import FitRun, TrainedVersion
+from drlctl.experiments.studies.fit.run import FitRun
 from drlctl.runtime.artifacts.manifest import load_manifest
 from drlctl.runtime.config.factories import import_from_here
 from drlctl.runtime.errors import InvalidInput
@@ -20,6 +19,7 @@ from drlctl.runtime.messages import FitJob
 from drlctl.runtime.models.build import build_version, ensure_model
 from drlctl.runtime.models.registry import keep_trained_version
 from drlctl.runtime.storage.files import write_json
+from drlctl.runtime.training.federated.versions import TrainedVersion, VersionComparison
 from drlctl.workflows.jobs.fitting import read_jobs
 
 

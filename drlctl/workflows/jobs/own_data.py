@@ -16,8 +16,8 @@ from pathlib import Path
 import numpy as np
 from msgspec.structs import replace
 
-from drlctl.console.output import note
-from drlctl.experiments.output.report import Grid
+from drlctl.runtime.console.output import note
+from drlctl.runtime.console.report import Grid
 from drlctl.runtime.errors import InvalidInput, PeerLost
 from drlctl.runtime.host.progress import Progress
 from drlctl.runtime.messages import FitJob, FitReady, FitReport, RoundRecord

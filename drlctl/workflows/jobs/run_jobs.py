@@ -5,9 +5,9 @@ from __future__ import annotations
 from collections.abc import Callable
 from pathlib import Path
 
-from drlctl.console.output import note
 from drlctl.experiments.studies.fit.run import FitLedger
 from drlctl.experiments.studies.fit.summary import explain_left_out
+from drlctl.runtime.console.output import note
 from drlctl.runtime.errors import (
     DrlctlError,
     InvalidConfig,

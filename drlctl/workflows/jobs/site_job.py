@@ -15,7 +15,7 @@ import msgspec
 from msgspec.structs import replace
 
 from drlctl.agents.own_policies import find_heuristic
-from drlctl.console.output import note
+from drlctl.runtime.console.output import note
 from drlctl.runtime.errors import InvalidConfig
 from drlctl.runtime.messages import FitJob, RoundRecord
 from drlctl.runtime.storage.files import read_json, write_json

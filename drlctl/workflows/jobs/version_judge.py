@@ -9,7 +9,6 @@ from pathlib import Path
 
 from safetensors.torch import load_file
 
-from drlctl.experiments.studies.fit.comparison import VersionComparison, compare_versions
 from drlctl.runtime.messages import FitJob, VersionOutcomes
 from drlctl.runtime.training.common.network import (
     compute_logits,
@@ -18,6 +17,7 @@ from drlctl.runtime.training.common.network import (
     make_job_network,
 )
 from drlctl.runtime.training.data.job import load_job_data
+from drlctl.runtime.training.federated.versions import VersionComparison, compare_versions
 from drlctl.runtime.training.model import build_model_job
 
 

@@ -15,12 +15,12 @@ import msgspec
 import numpy as np
 from msgspec.structs import replace
 
-from drlctl.console.output import ProgressLine, note
 from drlctl.runtime.artifacts.examples import load_exit_results
 from drlctl.runtime.artifacts.losses import Evidence
 from drlctl.runtime.artifacts.manifest import MANIFEST_NAME, Manifest, load_manifest
 from drlctl.runtime.artifacts.tensor_types import TensorType
 from drlctl.runtime.config.factories import import_from_here
+from drlctl.runtime.console.output import ProgressLine, note
 from drlctl.runtime.errors import InvalidConfig, InvalidModel
 from drlctl.runtime.host.advice import quote
 from drlctl.runtime.host.extras import needs_extra

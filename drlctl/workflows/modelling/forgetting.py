@@ -12,7 +12,6 @@ from pathlib import Path
 import numpy as np
 from msgspec.structs import replace
 
-from drlctl.console.output import note
 from drlctl.runtime.artifacts.examples import (
     EXAMPLES_NAME,
     SPLITS,
@@ -23,6 +22,7 @@ from drlctl.runtime.artifacts.examples import (
     save_examples,
 )
 from drlctl.runtime.artifacts.manifest import Manifest, load_manifest, write_manifest
+from drlctl.runtime.console.output import note
 from drlctl.runtime.errors import InvalidConfig, UnknownModel
 from drlctl.runtime.host.advice import quote
 from drlctl.runtime.inference.engine import Engine, make_random_inputs

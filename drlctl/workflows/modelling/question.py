@@ -7,7 +7,7 @@ from functools import partial
 
 import typer
 
-from drlctl.console.output import note, pause_progress
+from drlctl.runtime.console.output import note, pause_progress
 from drlctl.runtime.errors import InvalidConfig
 from drlctl.runtime.models.spec.preprocessing import (
     PRESETS,

@@ -18,14 +18,13 @@ from pathlib import Path
 import msgspec
 from msgspec.structs import replace
 
+from drlctl.agents.device.fallback import NODE_ENTRY
 from drlctl.agents.heuristics.selection import Static
 from drlctl.envs.cost.model import build_cost_model, list_cascades
 from drlctl.envs.live.system import launch_live
 from drlctl.envs.lossy import LossyConfig
 from drlctl.envs.scenario import Scenario
-from drlctl.experiments.results.records import Record, RecordWriter
-from drlctl.experiments.results.runs import RunFolder, create_run
-from drlctl.experiments.running.evaluate import (
+from drlctl.experiments.compare.evaluate import (
     EpisodeFailure,
     EpisodeRunner,
     Evaluation,
@@ -33,7 +32,12 @@ from drlctl.experiments.running.evaluate import (
     adapt_for_evaluation,
     run_turns,
 )
-from drlctl.experiments.studies.policies.simulated import SPLIT
+from drlctl.experiments.compare.evaluation import override_evaluation
+from drlctl.experiments.compare.matchup import make_record_sources
+from drlctl.experiments.compare.report.simulated import SPLIT
+from drlctl.experiments.profiles.profiling import profile_live
+from drlctl.experiments.results.records import Record, RecordWriter
+from drlctl.experiments.results.runs import RunFolder, create_run
 from drlctl.experiments.studies.techniques.effects import EFFECTS_NAME, Effect, compute_effects
 from drlctl.experiments.studies.techniques.trials import (
     Technique,
@@ -41,16 +45,12 @@ from drlctl.experiments.studies.techniques.trials import (
     list_technique_names,
     make_all_techniques,
 )
-from drlctl.policy.fallback import NODE_ENTRY
 from drlctl.runtime.artifacts.losses import ALL_TECHNIQUES, CONFIDENT_EXITS
 from drlctl.runtime.errors import InvalidInput, describe_unknown_name
 from drlctl.runtime.host.progress import Progress, scale_progress
 from drlctl.runtime.profiling.profile import Profile, save_profile
 from drlctl.runtime.storage.files import write_json
-from drlctl.workflows.comparison.evaluation import override_evaluation
-from drlctl.workflows.comparison.matchup import make_record_sources
 from drlctl.workflows.modelling.models import show_model
-from drlctl.workflows.profiles.profiling import profile_live
 
 CODECS = ("identity", "fp16", "int8", "int8+zstd", "topk10", "identity+zstd", "identity+lz4")
 """Codecs that are measured if the scenario lists none."""

@@ -9,11 +9,11 @@ from collections.abc import Callable, Mapping, Sequence
 from typing import TYPE_CHECKING
 from urllib.parse import quote
 
-from drlctl.experiments.output.report import Facts, Grid, Plot, Report, Section, Sheet, Text
-from drlctl.experiments.studies.fit.comparison import VersionComparison
 from drlctl.experiments.studies.fit.run import FitRun
 from drlctl.experiments.studies.fit.summary import NEAR_BEST, FitSummary
+from drlctl.runtime.console.report import Facts, Grid, Plot, Report, Section, Sheet, Text
 from drlctl.runtime.messages import RoundRecord
+from drlctl.runtime.training.federated.versions import VersionComparison
 
 if TYPE_CHECKING:
     from matplotlib.figure import Figure

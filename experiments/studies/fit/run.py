@@ -11,11 +11,11 @@ from collections.abc import Sequence
 import msgspec
 
 from drlctl.experiments.results.runs import RunFolder
-from drlctl.experiments.studies.fit.comparison import VersionComparison
 from drlctl.experiments.studies.fit.summary import FitSummary, summarise_fit
 from drlctl.runtime.errors import InvalidInput
 from drlctl.runtime.messages import FitJob, RoundRecord
 from drlctl.runtime.storage.files import write_atomically, write_json
+from drlctl.runtime.training.federated.versions import TrainedVersion
 
 
 class LeftOut(msgspec.Struct, frozen=True, kw_only=True):
@@ -23,22 +23,6 @@ class LeftOut(msgspec.Struct, frozen=True, kw_only=True):
 
     name: str
     reason: str
-
-
-class TrainedVersion(msgspec.Struct, frozen=True, kw_only=True):
-    """The version of a model that was built from a job's weights."""
-
-    model: str
-    version: str
-    old_version: str
-    """The version from which the job started."""
-    folder: str
-    comparison: VersionComparison = VersionComparison()
-    notes: tuple[str, ...] = ()
-
-    def describe(self) -> str:
-        """The comparison in words."""
-        return f"version {self.version} of {self.model} {self.comparison.describe()}"
 
 
 class FitRun(msgspec.Struct, frozen=True, kw_only=True):

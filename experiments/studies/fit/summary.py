@@ -8,9 +8,9 @@ from collections.abc import Sequence
 
 import msgspec
 
-from drlctl.experiments.studies.fit.comparison import VersionComparison, compare_versions
 from drlctl.runtime.messages import AirCost, FitJob, RoundRecord
 from drlctl.runtime.training.common.calls import SILENT
+from drlctl.runtime.training.federated.versions import VersionComparison, compare_versions
 
 NEAR_BEST = 0.99
 """For a job without a target: the share of its best accuracy that counts as converged."""

@@ -10,9 +10,9 @@ from collections.abc import Sequence
 
 import msgspec
 
-from drlctl.experiments.output.report import Facts, Grid, Report, Section, Sheet, Text
 from drlctl.experiments.studies.levels.measures import LevelSummary, Measures
 from drlctl.experiments.studies.levels.scale import LEVELS
+from drlctl.runtime.console.report import Facts, Grid, Report, Section, Sheet, Text
 
 COLUMNS = {
     "offloaded": "offloaded_bytes",

@@ -22,10 +22,10 @@ from msgspec.structs import replace
 
 from drlctl.envs.objective import compute_cost_terms
 from drlctl.envs.scenario import Scenario
+from drlctl.experiments.compare.make_records import build_record
 from drlctl.experiments.results.records import Record, RecordWriter
 from drlctl.experiments.results.runs import RunFolder
-from drlctl.experiments.running.device_session import open_device_session
-from drlctl.experiments.running.make_records import build_record
+from drlctl.experiments.studies.device_session import open_device_session
 from drlctl.experiments.studies.levels.scale import LEVELS, VARIANT, Level, Place, choose_placement
 from drlctl.runtime.artifacts.examples import load_sample
 from drlctl.runtime.core.topology import Topology

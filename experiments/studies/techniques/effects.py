@@ -13,12 +13,12 @@ from collections.abc import Mapping, Sequence
 import msgspec
 import numpy as np
 
+from drlctl.experiments.compare.evaluate import EpisodeFailure
 from drlctl.experiments.results.columns import Results, pair_arms, tabulate_arms
 from drlctl.experiments.results.difference import compute_difference
 from drlctl.experiments.results.metrics import Figures, compute_accuracy, measure
 from drlctl.experiments.results.records import Record
 from drlctl.experiments.results.stats import Estimate, estimate_mean
-from drlctl.experiments.running.evaluate import EpisodeFailure
 from drlctl.experiments.studies.techniques.trials import Technique
 from drlctl.runtime.errors import InvalidInput
 

@@ -6,10 +6,10 @@ from collections.abc import Sequence
 from typing import TYPE_CHECKING
 
 from drlctl.envs.scenario import Scenario
-from drlctl.experiments.output.report import Facts, Grid, Plot, Report, Section, Sheet, Text
 from drlctl.experiments.results.difference import TOO_FEW, USELESS
 from drlctl.experiments.results.metrics import UNLABELLED, list_metrics, make_metrics_legend
 from drlctl.experiments.studies.techniques.effects import Effect
+from drlctl.runtime.console.report import Facts, Grid, Plot, Report, Section, Sheet, Text
 
 if TYPE_CHECKING:
     from matplotlib.figure import Figure

@@ -11,8 +11,8 @@ from collections.abc import Sequence
 
 import msgspec
 
-from drlctl.experiments.output.report import Grid, Report, Section, Sheet, Text
 from drlctl.experiments.studies.video.settings import SettingRow
+from drlctl.runtime.console.report import Grid, Report, Section, Sheet, Text
 
 VIDEO_NAME = "video.json"
 

@@ -13,7 +13,7 @@ import numpy as np
 
 from drlctl.envs.scenario import Scenario
 from drlctl.experiments.results.runs import RunFolder, create_run
-from drlctl.experiments.running.device_session import open_device_session
+from drlctl.experiments.studies.device_session import open_device_session
 from drlctl.experiments.studies.video.frames import JPEG_QUALITY, FramesBySize
 from drlctl.experiments.studies.video.report import VIDEO_NAME, VideoRun
 from drlctl.experiments.studies.video.settings import (

@@ -7,8 +7,8 @@ import pytest
 
 from drlctl.agents.heuristics import HEURISTICS
 from drlctl.agents.heuristics.bandits import LinearEstimate, LinUCB, MuLinUCB
+from drlctl.agents.rollout import run_episode
 from drlctl.envs.simulation.event_driven.system import EventSystem
-from drlctl.experiments.running.rollout import run_episode
 from drlctl.runtime.messages import Outcome
 from tests.support.envs.profiles import make_observation, make_profile, make_scenario
 from tests.support.policies.random_bundles import cost_models

@@ -15,7 +15,6 @@ import pytest
 from msgspec.structs import replace
 
 from drlctl.agents.learned.bundle import pack_bundle
-from drlctl.controller.candidate import LoadedRelease
 from drlctl.controller.dashboard.explanation import explain
 from drlctl.controller.dashboard.routes import make_page_routes
 from drlctl.controller.dashboard.snapshot import take_snapshot
@@ -26,6 +25,7 @@ from drlctl.controller.roster import Sender
 from drlctl.controller.supervisor import Supervisor
 from drlctl.monitoring.http_status import HttpStatus
 from drlctl.monitoring.node_metrics import NodeHealth
+from drlctl.releases.candidate import LoadedRelease
 from drlctl.runtime.artifacts.release import StoredRelease
 from drlctl.runtime.core.policy import RequestLimits
 from drlctl.runtime.messages import FitJob, NodeTelemetry, Reason, ReleaseView, RoundRecord

@@ -12,17 +12,17 @@ import msgspec
 import pytest
 from msgspec.structs import replace
 
+from drlctl.agents.device.model_policy import REFUSAL
 from drlctl.agents.learned.bundle import save_bundle
-from drlctl.controller.canary import CanaryState
-from drlctl.controller.candidate import LoadedRelease
 from drlctl.controller.holdings import BACK_S, GATHER_S, PATIENCE_S
 from drlctl.controller.metrics import Metrics
 from drlctl.controller.release_keeper import ReleaseKeeper
-from drlctl.controller.release_source import ReleaseSource
 from drlctl.controller.roster import Sender
 from drlctl.controller.supervisor import Supervisor
 from drlctl.operate.founding import prepare_controller
-from drlctl.policy.model_policy import REFUSAL
+from drlctl.releases.canary import CanaryState
+from drlctl.releases.candidate import LoadedRelease
+from drlctl.releases.release_source import ReleaseSource
 from drlctl.runtime.messages import DeviceReport, ReleaseView
 from drlctl.site.releases import ReleaseFolder, RolloutState
 from tests.support.policies.bundles import make_bundle

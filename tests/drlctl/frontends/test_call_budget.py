@@ -19,7 +19,7 @@ import pytest
 from PIL import Image
 
 from drlctl.operate.founding import prepare_site
-from drlctl.operate.publishing import publish
+from drlctl.releases.publishing import publish
 from tests.support.live import counting_device
 from tests.support.live.processes import daemon, run_joined, until
 from tests.support.models.tomato_images import LIMIT_S

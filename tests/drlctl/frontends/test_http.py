@@ -24,7 +24,7 @@ from drlctl.frontends.http import api
 from drlctl.http_server import connection as http_connection
 from drlctl.operate.founding import prepare_site
 from drlctl.operate.local_site import find_free_port
-from drlctl.operate.publishing import publish
+from drlctl.releases.publishing import publish
 from drlctl.runtime.artifacts.tensor_types import DATATYPES
 from drlctl.runtime.keys.keyring import read_token
 from tests.support.live.http_device import (

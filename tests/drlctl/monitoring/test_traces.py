@@ -13,7 +13,7 @@ import msgspec
 import pytest
 
 from drlctl.operate.founding import prepare_site
-from drlctl.operate.publishing import publish
+from drlctl.releases.publishing import publish
 from tests.support.live.processes import daemon, run_joined
 
 pytest.importorskip("opentelemetry.exporter.otlp.proto.http", reason="needs the extra otel")

@@ -11,10 +11,10 @@ import msgspec
 import pytest
 
 from drlctl.agents.learned.policy import BundlePolicy
+from drlctl.agents.rollout import PlayedEpisode, run_episode, run_on_all_devices
 from drlctl.envs.live.system import LiveSystem, launch_live
 from drlctl.envs.scenario import Scenario
 from drlctl.envs.workload import BackgroundConfig, WorkloadConfig
-from drlctl.experiments.running.rollout import PlayedEpisode, run_episode, run_on_all_devices
 from drlctl.runtime.core.topology import LinkConfig, Topology
 from drlctl.runtime.transport.link_rates import ConstantRate
 from drlctl.runtime.transport.session import Session

@@ -8,7 +8,7 @@ import pytest
 
 from drlctl.commands import init
 from drlctl.operate.founding import prepare_controller
-from drlctl.operate.publishing import publish
+from drlctl.releases.publishing import publish
 from drlctl.site.releases import NUM_KEPT, ReleaseFolder
 from drlctl.site.site_config import list_values, read_site_config
 from tests.support.live.own_models import add_net

@@ -15,16 +15,16 @@ import pytest
 from msgspec.structs import replace
 from PIL import Image
 
+from drlctl.agents.device.device_policy import PolicyLoader
+from drlctl.agents.device.model_policy import ModelPolicy
 from drlctl.client.client import Client
 from drlctl.frontends.http.frontend import HttpFrontend
 from drlctl.monitoring.http_status import PagesConfig
 from drlctl.monitoring.node_metrics import NodeHealth
 from drlctl.operate import site_move
 from drlctl.operate.founding import prepare_site
-from drlctl.operate.publishing import publish
 from drlctl.operate.releasing import RolloutEnd, find_rollout_end
-from drlctl.policy.device_policy import PolicyLoader
-from drlctl.policy.model_policy import ModelPolicy
+from drlctl.releases.publishing import publish
 from drlctl.runtime.artifacts.manifest import load_manifest
 from drlctl.runtime.artifacts.release import Release, ReleasedMove
 from drlctl.runtime.artifacts.store import list_stored_files

@@ -16,6 +16,7 @@ from msgspec.structs import replace
 
 from drlctl.client.client import Client
 from drlctl.client.responses import RequestFailed
+from drlctl.experiments.profiles.files import choose_profile_path, find_pair, get_profile_path
 from drlctl.operate.status import build_status
 from drlctl.runtime.artifacts.examples import EXAMPLES_NAME
 from drlctl.runtime.artifacts.manifest import FORMAT, MANIFEST_NAME, load_manifest
@@ -32,7 +33,6 @@ from drlctl.runtime.storage.files import get_models_dir, write_json
 from drlctl.runtime.transport.session import Session
 from drlctl.runtime.transport.sockets import Context
 from drlctl.workflows.modelling.building import build_model
-from drlctl.workflows.profiles.files import choose_profile_path, find_pair, get_profile_path
 from tests.support.envs.recordings import OWN_SCENARIO
 from tests.support.live.cli import RunHere
 from tests.support.live.node_thread import serving

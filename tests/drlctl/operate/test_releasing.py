@@ -10,10 +10,11 @@ from typing import Any
 
 import pytest
 
-from drlctl.console.output import ProgressLine
-from drlctl.operate import publishing, releasing
+from drlctl.operate import releasing
 from drlctl.operate.founding import prepare_site
-from drlctl.operate.publishing import publish
+from drlctl.releases import publishing
+from drlctl.releases.publishing import publish
+from drlctl.runtime.console.output import ProgressLine
 from drlctl.runtime.errors import InvalidRelease, NotStored
 from drlctl.runtime.messages import NodeReport, ReleaseView, RolloutView
 from drlctl.runtime.messages.download import Download

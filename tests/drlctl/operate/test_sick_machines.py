@@ -15,7 +15,7 @@ import pytest
 from benchmarks.serving.poison import POISONED_PATH, write_model
 from benchmarks.serving.poison.sitecustomize import BROKEN
 from drlctl.operate.founding import prepare_site
-from drlctl.operate.publishing import publish
+from drlctl.releases.publishing import publish
 from drlctl.runtime.artifacts.manifest import load_manifest
 from drlctl.runtime.artifacts.store import list_stored_files
 from drlctl.runtime.host.child import Process

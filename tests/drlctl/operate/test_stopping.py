@@ -14,10 +14,10 @@ from drlctl.cli import app
 from drlctl.frontends.cameras.report_files import get_reports_dir
 from drlctl.operate import systemd_units
 from drlctl.operate.founding import prepare_node, prepare_site
-from drlctl.operate.publishing import publish
 from drlctl.operate.services import make_controller_unit, make_node_unit
 from drlctl.operate.status import Questions, build_status
 from drlctl.operate.stopping import PID_NAME, stop_command
+from drlctl.releases.publishing import publish
 from drlctl.runtime.errors import InvalidConfig
 from drlctl.site.folder import RELEASES_NAME, occupy
 from drlctl.site.machine import NodeOptions

@@ -20,7 +20,7 @@ from drlctl.__main__ import main
 from drlctl.client.client import Client
 from drlctl.operate import services
 from drlctl.operate.founding import issue_token, prepare_site
-from drlctl.operate.publishing import publish
+from drlctl.releases.publishing import publish
 from drlctl.runtime.models.added.spec import add_spec
 from drlctl.runtime.models.build import build_spec
 from drlctl.runtime.models.spec.options import ModelOptions

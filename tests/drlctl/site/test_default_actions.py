@@ -1,6 +1,6 @@
 """On a live site without a bundle, the default policy uses each action where it pays.
 
-tests/drlctl/workflows/jobs/test_site_tau.py has the same for tau.
+tests/drlctl/workflows/site/test_site_tau.py has the same for tau.
 """
 
 from __future__ import annotations

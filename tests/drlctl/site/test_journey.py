@@ -22,8 +22,8 @@ from drlctl.experiments.results.records import read_records
 from drlctl.operate.founding import issue_token
 from drlctl.runtime.messages import Speed
 from drlctl.site.releases import ReleaseFolder
-from drlctl.workflows.training.measured_site import read_timelines
-from drlctl.workflows.training.site_offer import TRAINED, TUNED_QUEUE_PRICE
+from drlctl.workflows.site.measured_site import read_timelines
+from drlctl.workflows.site.site_offer import TRAINED, TUNED_QUEUE_PRICE
 from tests.support.live.cli import RunHere
 from tests.support.live.processes import until
 from tests.support.live.sites import LIMIT_S, SEVEN, computes, free_address, running
@@ -130,7 +130,7 @@ def test_train_release_and_evaluate(
     monkeypatch.setattr("drlctl.commands.train.follow_order", lambda *_, **__: None)
     # Whether so short a training beats the pretrained policy depends on the measured speeds.
     # test_measured_site.py tests that comparison.
-    monkeypatch.setattr("drlctl.workflows.training.site_offer.find_winner", lambda _: TRAINED)
+    monkeypatch.setattr("drlctl.workflows.site.site_offer.find_winner", lambda _: TRAINED)
     run("train --site digits-cnn -n 512 --release --out own")
     profiled = load_scenario(tmp_path / "own/scenario.toml")
     assert (
@@ -152,9 +152,7 @@ def test_train_release_and_evaluate(
     )
     assert kept["num_devices"] == 2
 
-    monkeypatch.setattr(
-        "drlctl.workflows.training.site_offer.find_winner", lambda _: TUNED_QUEUE_PRICE
-    )
+    monkeypatch.setattr("drlctl.workflows.site.site_offer.find_winner", lambda _: TUNED_QUEUE_PRICE)
     run("train --site digits-cnn -n 512 --release --out other")
     tuned = releases.policy(releases.read(3).release, "digits-cnn")
     assert tuned.policy_spec.startswith("queue-price-tuned [")

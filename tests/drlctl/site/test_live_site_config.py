@@ -10,9 +10,9 @@ from pathlib import Path
 import pytest
 
 from drlctl.client.client import Client
-from drlctl.operate.publishing import publish
 from drlctl.operate.releasing import follow
 from drlctl.operate.status import build_status
+from drlctl.releases.publishing import publish
 from drlctl.runtime.errors import DrlctlError
 from drlctl.runtime.transport.session import Session
 from drlctl.runtime.transport.sockets import Context

@@ -10,6 +10,8 @@ import msgspec
 import pytest
 from msgspec.structs import replace
 
+from drlctl.agents.device.device_policy import PolicyLoader
+from drlctl.agents.device.model_policy import ModelPolicy, open_policy
 from drlctl.agents.heuristics.pretrained import make_pretrained_policy
 from drlctl.agents.learned import bundle as bundles
 from drlctl.agents.learned.bundle import (
@@ -19,12 +21,10 @@ from drlctl.agents.learned.bundle import (
     read_bundle,
     save_bundle,
 )
-from drlctl.controller.release_source import ReleaseSource
 from drlctl.envs.features.names import FeatureNames
 from drlctl.operate.founding import prepare_controller, prepare_site
-from drlctl.operate.publishing import publish
-from drlctl.policy.device_policy import PolicyLoader
-from drlctl.policy.model_policy import ModelPolicy, open_policy
+from drlctl.releases.publishing import publish
+from drlctl.releases.release_source import ReleaseSource
 from drlctl.runtime.artifacts.manifest import StoredFile
 from drlctl.runtime.artifacts.release import Release, ReleasedModel, ReleasedPolicy
 from drlctl.runtime.errors import DrlctlError, InvalidBundle

@@ -10,7 +10,7 @@ import pytest
 from drlctl import Client
 from drlctl.operate.founding import prepare_site
 from drlctl.operate.local_site import find_free_port
-from drlctl.operate.publishing import publish
+from drlctl.releases.publishing import publish
 from drlctl.runtime.artifacts.examples import load_examples
 from drlctl.runtime.errors import DrlctlError
 from drlctl.runtime.transport.session import Session

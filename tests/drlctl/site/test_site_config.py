@@ -26,19 +26,18 @@ from msgspec import inspect, to_builtins
 from msgspec.structs import replace
 from PIL import Image
 
+from drlctl.agents.device.model_policy import ModelPolicy
+from drlctl.agents.device.pretrained import make_general_policy, measure_reference
 from drlctl.agents.learned.bundle import Bundle
-from drlctl.controller.candidate import LoadedRelease
 from drlctl.envs.cost.action_set import build_action_set_costs
 from drlctl.envs.make import resolve
 from drlctl.envs.scenario import SCENARIO_DIR, Scenario, list_shipped_scenarios, load_scenario
-from drlctl.experiments.studies.fit.run import TrainedVersion
 from drlctl.operate.founding import plan_release, prepare_site, read_change
 from drlctl.operate.joined_node import SiteConfigurator
 from drlctl.operate.member_config import make_node_config
-from drlctl.operate.publishing import change_site_config, publish
 from drlctl.operate.releasing import release_trained
-from drlctl.policy.model_policy import ModelPolicy
-from drlctl.policy.pretrained import make_general_policy, measure_reference
+from drlctl.releases.candidate import LoadedRelease
+from drlctl.releases.publishing import change_site_config, publish
 from drlctl.runtime.artifacts.manifest import load_manifest
 from drlctl.runtime.artifacts.release import Release
 from drlctl.runtime.errors import InvalidConfig, InvalidInput, InvalidRelease
@@ -49,6 +48,7 @@ from drlctl.runtime.models.build import build_own
 from drlctl.runtime.models.spec.options import ModelOptions
 from drlctl.runtime.models.spec.settings import Settings
 from drlctl.runtime.node.config import NodeConfig
+from drlctl.runtime.training.federated.versions import TrainedVersion
 from drlctl.site.machine import Machine
 from drlctl.site.releases import ReleaseFolder, order_rollback
 from drlctl.site.site_config import (
@@ -408,7 +408,7 @@ def test_the_privacy_of_a_variant_is_measured_once_when_it_is_first_allowed(
         attacked.append(variant)
         return [SimpleNamespace(ssim=0.1)] * (engine.manifest.num_stages + 1)
 
-    monkeypatch.setattr("drlctl.operate.privacy.measure_privacy", measure_privacy)
+    monkeypatch.setattr("drlctl.releases.privacy.measure_privacy", measure_privacy)
     # These made-up results must not reach the real cache.
     monkeypatch.setattr("drlctl.runtime.storage.measurements.get_cache_dir", lambda: tmp_path)
     site = found_site(tmp_path / "site", digits_model)
@@ -426,7 +426,7 @@ def test_the_privacy_of_a_variant_is_measured_once_when_it_is_first_allowed(
         assert attacked == variants
 
     # `drlctl up` makes a new site at each start, which must repeat no measurement.
-    monkeypatch.delattr("drlctl.policy.pretrained.build_reference_profile")
+    monkeypatch.delattr("drlctl.agents.device.pretrained.build_reference_profile")
     again = found_site(tmp_path / "again", digits_model)
     publish(again, settings=["workload.max_similarity=0.5", "lossy.under_pressure=[]"], tell=print)
     carry_out(again)

@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from drlctl.commands.options import list_goal_settings
-from drlctl.operate.publishing import change_site_config
+from drlctl.releases.publishing import change_site_config
 from drlctl.runtime.messages.goals import Goals
 from drlctl.site.site_config import parse_site_config
 from tests.support.live.cli import RunHere

@@ -14,6 +14,8 @@ from urllib.request import Request
 import pytest
 from msgspec.structs import replace
 
+from drlctl.agents.device.model_policy import ModelPolicy
+from drlctl.agents.device.pretrained import make_general_policy, measure_reference
 from drlctl.client.client import Client
 from drlctl.client.responses import RequestFailed
 from drlctl.envs.scenario import load_scenario
@@ -21,9 +23,7 @@ from drlctl.frontends.http.frontend import HttpFrontend
 from drlctl.monitoring.http_status import HttpStatus, PagesConfig
 from drlctl.monitoring.node_metrics import NodeHealth
 from drlctl.operate.founding import prepare_site
-from drlctl.operate.publishing import publish
-from drlctl.policy.model_policy import ModelPolicy
-from drlctl.policy.pretrained import make_general_policy, measure_reference
+from drlctl.releases.publishing import publish
 from drlctl.runtime.artifacts.examples import load_sample
 from drlctl.runtime.core.device.baselines import decide_baseline
 from drlctl.runtime.core.node_spec import DEVICE, EDGE

@@ -25,9 +25,9 @@ from drlctl.envs.scenario import list_shipped_scenarios, load_scenario
 from drlctl.envs.simulation.event_driven.system import EventSystem
 from drlctl.envs.simulation.variation import draw_episode_scenario
 from drlctl.envs.vector_env import OffloadVectorEnv
+from drlctl.experiments.compare.evaluate import evaluate
+from drlctl.experiments.compare.report.simulated import simulate
 from drlctl.experiments.results.metrics import Figures, measure
-from drlctl.experiments.running.evaluate import evaluate
-from drlctl.experiments.studies.policies.simulated import simulate
 from drlctl.runtime.messages import Decision, Observation
 from drlctl.runtime.messages.common import LossLevel
 from drlctl.workflows.environments import make_sim

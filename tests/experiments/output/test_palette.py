@@ -9,9 +9,9 @@ import pytest
 
 from drlctl.agents.heuristics import HEURISTICS
 from drlctl.agents.tuning.rules import TUNED
+from drlctl.experiments.compare.report.gains import RIVALS
+from drlctl.experiments.compare.report.summary import CLAIRVOYANT
 from drlctl.experiments.output import palette
-from drlctl.experiments.studies.policies.gains import RIVALS
-from drlctl.experiments.studies.policies.summary import CLAIRVOYANT
 
 FAMILIES = {
     "policies": (palette.LEARNED, *palette.POLICIES.values(), *palette.OTHER_POLICIES),

@@ -8,6 +8,8 @@ from pathlib import Path
 import msgspec
 import pytest
 
+from drlctl.experiments.compare.report.comparison import summarise_run
+from drlctl.experiments.compare.report.summary import PolicySummary
 from drlctl.experiments.results.columns import tabulate_records
 from drlctl.experiments.results.metrics import (
     METRICS,
@@ -18,8 +20,6 @@ from drlctl.experiments.results.metrics import (
     list_metrics,
 )
 from drlctl.experiments.results.runs import RunFolder
-from drlctl.experiments.studies.policies.comparison import summarise_run
-from drlctl.experiments.studies.policies.summary import PolicySummary
 from drlctl.experiments.studies.techniques.effects import (
     TrialFigures,
     compute_change,

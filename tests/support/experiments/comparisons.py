@@ -6,10 +6,10 @@ from pathlib import Path
 
 import msgspec
 
+from drlctl.agents.rollout import OnDevice
+from drlctl.experiments.compare.make_records import RecordSources
+from drlctl.experiments.compare.report.comparison import Matchup
 from drlctl.experiments.results.runs import RunFolder, create_run
-from drlctl.experiments.running.make_records import RecordSources
-from drlctl.experiments.running.rollout import OnDevice
-from drlctl.experiments.studies.policies.comparison import Matchup
 from tests.support.experiments.toy_system import (
     EXIT_ENDS,
     NUM_EXAMPLES,

@@ -4,12 +4,12 @@ from __future__ import annotations
 
 import msgspec
 
+from drlctl.experiments.compare.evaluate import EpisodeFailure
+from drlctl.experiments.compare.report.summarise import summarise
+from drlctl.experiments.compare.report.summary import Summary
 from drlctl.experiments.results.columns import tabulate_arms
 from drlctl.experiments.results.records import Record
 from drlctl.experiments.results.runs import RunInfo
-from drlctl.experiments.running.evaluate import EpisodeFailure
-from drlctl.experiments.studies.policies.summarise import summarise
-from drlctl.experiments.studies.policies.summary import Summary
 from tests.support.experiments.records import make_record
 from tests.support.experiments.toy_system import toy_scenario
 

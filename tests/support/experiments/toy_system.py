@@ -7,10 +7,10 @@ from collections.abc import Callable, Mapping
 import numpy as np
 
 from drlctl.agents.policy import NoDecision, Policy
+from drlctl.agents.rollout import run_episode
 from drlctl.envs.scenario import EvaluationConfig, Scenario
 from drlctl.envs.system import SystemStep
 from drlctl.envs.workload import WorkloadConfig, draw_requests
-from drlctl.experiments.running.rollout import run_episode
 from drlctl.runtime.core.topology import LinkConfig, TierConfig, Topology
 from drlctl.runtime.errors import SystemFailure
 from drlctl.runtime.messages import (

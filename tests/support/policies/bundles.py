@@ -9,6 +9,7 @@ from pathlib import Path
 import msgspec
 import numpy as np
 
+from drlctl.agents.device.pretrained import measure_reference, pack_pretrained_bundle
 from drlctl.agents.learned.bundle import TAU_PREFIX, Bundle, BundleManifest, Provenance
 from drlctl.agents.learned.network import NetworkShape
 from drlctl.envs.cost.action_set import hash_decisions
@@ -16,7 +17,6 @@ from drlctl.envs.cost.model import CostModel, build_cost_model
 from drlctl.envs.features.encoder import CANDIDATE_FIELDS, list_feature_names, list_state_fields
 from drlctl.envs.features.job import TAU_FIELDS
 from drlctl.envs.scenario import Scenario, load_scenario
-from drlctl.policy.pretrained import measure_reference, pack_pretrained_bundle
 from tests.support.envs.profiles import make_profile, make_scenario
 
 HIDDEN_SIZE = 32

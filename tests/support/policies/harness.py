@@ -11,9 +11,11 @@ from functools import lru_cache
 import numpy as np
 from msgspec.structs import replace
 
+from drlctl.agents.device.device_policy import RunningPolicy
+from drlctl.agents.device.model_policy import ModelPolicy, open_policy, pack_policy
+from drlctl.agents.device.named_policies import NamedPolicy
 from drlctl.agents.learned.bundle import Bundle, pack_bundle
 from drlctl.agents.learned.network import NO_LOG_PRICE
-from drlctl.controller.candidate import LoadedRelease
 from drlctl.controller.metrics import Metrics
 from drlctl.controller.recorder import Recorder
 from drlctl.controller.roster import Sender
@@ -23,9 +25,7 @@ from drlctl.envs.cost.model import CostModel
 from drlctl.envs.features.encoder import CANDIDATE
 from drlctl.envs.pairing import ProfiledScenario
 from drlctl.envs.scenario import Scenario, TrainingConfig
-from drlctl.policy.device_policy import RunningPolicy
-from drlctl.policy.model_policy import ModelPolicy, open_policy, pack_policy
-from drlctl.policy.named_policies import NamedPolicy
+from drlctl.releases.candidate import LoadedRelease
 from drlctl.runtime.artifacts.manifest import StoredFile
 from drlctl.runtime.artifacts.release import (
     Release,

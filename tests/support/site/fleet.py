@@ -9,7 +9,7 @@ from dataclasses import dataclass, field
 
 import msgspec
 
-from drlctl.controller.canary import Canary, CanaryState, Verdict
+from drlctl.releases.canary import Canary, CanaryState, Verdict
 from drlctl.runtime.messages import CanaryTurn
 from drlctl.runtime.messages.releases import MAX_TURN_REQUESTS
 from drlctl.runtime.node.features.reports import ROLLOUT_PERIOD_S

@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
-from drlctl.controller.candidate import LoadedRelease
 from drlctl.controller.holdings import GATHER_S
 from drlctl.controller.metrics import Metrics
 from drlctl.controller.roster import Sender
 from drlctl.controller.supervisor import Supervisor
+from drlctl.releases.candidate import LoadedRelease
 from drlctl.runtime.messages import (
     ControllerReport,
     DeviceReport,

@@ -86,7 +86,7 @@ class VirtualSite:
             lambda folder: SimpleNamespace(free=0 if folder in self.full_disks else math.inf),
         )
         patch.setattr("os.fsync", lambda _: None)
-        patch.setattr("drlctl.controller.candidate.parse_site_config", parse_once)
+        patch.setattr("drlctl.releases.candidate.parse_site_config", parse_once)
         patch.setattr("drlctl.site.site_config.parse_site_config", parse_once)
         patch.setattr(files, "write_atomically", self._write)
         patch.setattr(

@@ -13,6 +13,8 @@ import pytest
 from drlctl.envs.job_config import JobConfig
 from drlctl.envs.live.training_job import LiveJob
 from drlctl.envs.scenario import load_scenario
+from drlctl.experiments.profiles import job_profiling
+from drlctl.experiments.profiles.job_profiling import describe_job_profile, profile_job_live
 from drlctl.experiments.results.runs import RunFolder
 from drlctl.experiments.studies.fit.run import FitLedger
 from drlctl.runtime.core.topology import Topology
@@ -26,8 +28,6 @@ from drlctl.runtime.training.profile.job_profile import hash_job
 from drlctl.runtime.training.role_assignment import assign_roles
 from drlctl.runtime.training.session import FitSession
 from drlctl.workflows.jobs.run_jobs import run_job, run_remaining, warm_up
-from drlctl.workflows.profiles import job_profiling
-from drlctl.workflows.profiles.job_profiling import describe_job_profile, profile_job_live
 from tests.support.live.processes import until
 
 pytestmark = pytest.mark.live

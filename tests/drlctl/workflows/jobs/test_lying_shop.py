@@ -13,7 +13,7 @@ from torch import nn
 
 from drlctl.operate.founding import prepare_site
 from drlctl.operate.local_site import find_free_port
-from drlctl.operate.publishing import publish
+from drlctl.releases.publishing import publish
 from drlctl.runtime.errors import InvalidRelease
 from drlctl.runtime.models.added.spec import add_spec
 from drlctl.runtime.models.build import build_own

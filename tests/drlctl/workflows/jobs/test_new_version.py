@@ -16,14 +16,13 @@ import torch
 from msgspec.structs import replace
 from torch import nn
 
-from drlctl.experiments.output.terminal import print_report
 from drlctl.experiments.results.runs import RunFolder
-from drlctl.experiments.studies.fit.comparison import VersionComparison, compare_versions
 from drlctl.experiments.studies.fit.report import make_fit_report
-from drlctl.experiments.studies.fit.run import FitRun, TrainedVersion
+from drlctl.experiments.studies.fit.run import FitRun
 from drlctl.experiments.studies.fit.summary import summarise_fit
 from drlctl.operate.releasing import release_trained
 from drlctl.runtime.config.factories import identify_code
+from drlctl.runtime.console.terminal import print_report
 from drlctl.runtime.errors import InvalidRelease
 from drlctl.runtime.messages import (
     Contribution,
@@ -42,6 +41,11 @@ from drlctl.runtime.models.build import build_own
 from drlctl.runtime.models.spec.options import ModelOptions
 from drlctl.runtime.models.spec.settings import Settings
 from drlctl.runtime.training.federated import edge_aggregator
+from drlctl.runtime.training.federated.versions import (
+    TrainedVersion,
+    VersionComparison,
+    compare_versions,
+)
 from drlctl.runtime.training.model import build_model_job, save_result
 from drlctl.runtime.transport.codecs.payload import NO_PAYLOAD
 from drlctl.runtime.transport.frames import seal, unseal

@@ -14,7 +14,7 @@ from PIL import ExifTags, Image
 import drlctl
 from drlctl.commands.targets import prepare_change
 from drlctl.operate.founding import prepare_site, read_change
-from drlctl.operate.publishing import publish
+from drlctl.releases.publishing import publish
 from drlctl.runtime.artifacts.examples import EXAMPLES_NAME, load_examples, load_sample_results
 from drlctl.runtime.artifacts.manifest import MANIFEST_NAME, load_manifest, write_manifest
 from drlctl.runtime.errors import InvalidConfig

@@ -13,10 +13,10 @@ import pytest
 
 import drlctl
 from drlctl.envs.scenario import load_scenario
+from drlctl.experiments.compare.report.conclusions import list_caveats
+from drlctl.experiments.compare.report.summarise import summarise
 from drlctl.experiments.results.columns import tabulate_arms
 from drlctl.experiments.results.runs import create_run
-from drlctl.experiments.studies.policies.conclusions import list_caveats
-from drlctl.experiments.studies.policies.summarise import summarise
 from drlctl.runtime.artifacts.manifest import Manifest, load_manifest
 from drlctl.runtime.artifacts.source import hash_source
 from drlctl.runtime.errors import InvalidConfig, InvalidModel

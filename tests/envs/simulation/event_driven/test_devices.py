@@ -6,13 +6,13 @@ import msgspec
 import numpy as np
 import pytest
 
+from drlctl.agents.rollout import run_on_all_devices
 from drlctl.envs.make import load_shipped_profile
 from drlctl.envs.scenario import Scenario, load_scenario
 from drlctl.envs.simulation.compiled.simulator import VectorSim
 from drlctl.envs.simulation.event_driven.batch import EventSim
 from drlctl.envs.simulation.event_driven.system import EventSystem
 from drlctl.envs.workload import draw_all_requests
-from drlctl.experiments.running.rollout import run_on_all_devices
 from drlctl.runtime.messages import Decision, Observation
 
 pytestmark = pytest.mark.slow

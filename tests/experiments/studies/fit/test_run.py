@@ -8,10 +8,10 @@ from pathlib import Path
 import msgspec
 import pytest
 
-from drlctl.experiments.output.terminal import print_report
 from drlctl.experiments.results.runs import RunFolder
 from drlctl.experiments.studies.fit.report import describe_missing_jobs, make_fit_report
 from drlctl.experiments.studies.fit.run import FitLedger, FitRun, LeftOut
+from drlctl.runtime.console.terminal import print_report
 from drlctl.runtime.errors import InvalidInput
 from drlctl.runtime.messages import FitJob, RoundRecord
 from tests.support.experiments.fit_summaries import make_summary

@@ -9,9 +9,8 @@ import pytest
 
 from drlctl.envs.cost.model import CostModel, build_cost_model, list_cascades
 from drlctl.envs.simulation.supported import list_event_driven_features
-from drlctl.experiments.output.terminal import print_report
+from drlctl.experiments.compare.evaluate import EpisodeFailure
 from drlctl.experiments.results.columns import tabulate_records
-from drlctl.experiments.running.evaluate import EpisodeFailure
 from drlctl.experiments.studies.techniques.effects import (
     compute_change,
     compute_effects,
@@ -29,6 +28,7 @@ from drlctl.experiments.studies.techniques.trials import (
     make_node_techniques,
     make_sharing_techniques,
 )
+from drlctl.runtime.console.terminal import print_report
 from drlctl.runtime.errors import InvalidInput
 from drlctl.runtime.messages import TIERS, Breakdown
 from tests.support.envs.profiles import (

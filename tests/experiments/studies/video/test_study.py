@@ -12,7 +12,6 @@ import pytest
 from PIL import Image
 
 from drlctl.envs.scenario import Scenario
-from drlctl.experiments.output.terminal import print_report
 from drlctl.experiments.results.runs import RunFolder
 from drlctl.experiments.studies.reports import write_report
 from drlctl.experiments.studies.video.frames import encode_frames, find_motion
@@ -23,6 +22,7 @@ from drlctl.experiments.studies.video.settings import (
     CameraTuner,
     FrameCost,
 )
+from drlctl.runtime.console.terminal import print_report
 from drlctl.runtime.errors import InvalidDataset, InvalidInput
 from drlctl.runtime.host.progress import ignore_progress
 from tests.support.experiments.camera import draw_frames

@@ -14,11 +14,11 @@ import numpy as np
 import pytest
 from onnx import numpy_helper
 
+from drlctl.agents.device.device_policy import RunningPolicy
+from drlctl.agents.device.model_policy import ModelPolicy
 from drlctl.commands.model_text import print_added
 from drlctl.envs.cost import action_set
 from drlctl.envs.scenario import load_scenario
-from drlctl.policy.device_policy import RunningPolicy
-from drlctl.policy.model_policy import ModelPolicy
 from drlctl.runtime.artifacts.losses import find_techniques, name_choice
 from drlctl.runtime.inference.engine import Engine
 from drlctl.runtime.models import registry

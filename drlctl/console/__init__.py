@@ -1,1 +1,0 @@
-"""Output, exit codes and shell completion, shared by all commands."""

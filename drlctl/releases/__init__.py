@@ -1,0 +1,1 @@
+"""The path of a release: its checks, its publication, and its canary."""

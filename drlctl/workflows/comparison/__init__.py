@@ -1,1 +1,0 @@
-"""Compare offloading policies, live or simulated."""

@@ -1,0 +1,1 @@
+"""Fit a simulation to a running site, and evaluate and train policies for that site."""

@@ -1,1 +1,0 @@
-"""Train offloading policies, for a scenario or for a site."""

@@ -1,0 +1,1 @@
+"""Compare offloading policies on the same requests, live or simulated."""

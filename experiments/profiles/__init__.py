@@ -1,0 +1,1 @@
+"""Measure a model on this host, and keep its profile."""

@@ -1,1 +1,0 @@
-"""Run policies on a live or simulated system, and record their requests."""

@@ -1,1 +1,0 @@
-"""The comparison of offloading policies on the same requests."""
