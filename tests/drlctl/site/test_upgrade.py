@@ -1,4 +1,6 @@
-"""A busy site of drlctl 0.3.0, taken from the Git history, is upgraded one machine at a time.
+"""Upgrades of sites that earlier releases from the Git history have made.
+
+A busy site of the previous release is upgraded one machine at a time, and an older one all at once.
 
 The tests use only commands and HTTP, so that they can guard a change of any name or format.
 """
@@ -27,11 +29,11 @@ from drlctl.operate.local_site import find_free_port
 from drlctl.runtime.storage.files import read_file_state
 from tests.support.live.processes import ENVIRONMENT, page, until
 from tests.support.models.onnx_files import write
+from tests.support.site.history import OLDEST, PREVIOUS, check_out
 
 pytestmark = [pytest.mark.long, pytest.mark.live]
 
 ROOT = Path(__file__).parents[3]
-OLD_COMMIT = "10375707"
 LIMIT_S = 120.0
 GAINS = {"trained": 2.0, "plain": 3.0}
 """Each model multiplies the positive values of its input by its gain."""
@@ -39,10 +41,12 @@ TENANTS = '[{name="open"}, {name="secret", max_similarity=0}]'
 SETTINGS = (
     *("--slo", "20s", "--on-time", "90%", "--traffic", "2GB", "--energy", "500Wh"),
     *("--set", f"topology.device.tenancy.tenants={TENANTS}"),
-    *("--degrade", "--set", "goals.max_degraded=0.25", "--set", 'workload.allow_lossy=["int8"]'),
-    *("--set", "topology.peer_timeout_s=5"),
-    *("--set", "site.max_drift=1e9"),
+    *("--degrade", "--set", "topology.peer_timeout_s=5", "--set", "site.max_drift=1e9"),
 )
+LOSSY_SETTINGS = {
+    OLDEST: ("--set", "goals.max_degraded=0.25", "--set", 'workload.allow_lossy=["int8"]'),
+    PREVIOUS: ("--set", "lossy.max_share=0.25", "--set", 'lossy.always=["int8"]'),
+}
 NAMES = ("first", "sky", "door", "till")
 OFFLOADED = {"edge": "decision=fp32+x0+d0-e1", "cloud": "decision=fp32+x0+d0-e0"}
 MARK_AS_TRAINED = """
@@ -59,11 +63,6 @@ manifest = replace(bundle.manifest, provenance=provenance)
 save_bundle(replace(bundle, manifest=manifest), Path("bundle"))
 """
 """A script for the old version. A real training would take minutes."""
-PROVIDE_MEMFD = """
-import ctypes, os
-os.memfd_create = lambda name: ctypes.CDLL(None).memfd_create(name.encode(), 0)
-"""
-"""The old version needs this function, which portable builds of Python lack."""
 
 
 class Machine:
@@ -133,11 +132,14 @@ class Machine:
             self._process.wait()
 
     def upgrade(self) -> None:
-        """Install this checkout.
+        self.stop()
+        self.start_upgraded()
+
+    def start_upgraded(self) -> None:
+        """Install this checkout on a stopped machine, and start it.
 
         Its first start is killed as soon as it changes a file or logs a line.
         """
-        self.stop()
         self.installed = ROOT
         before = self._list_changes()
         self.start()
@@ -203,27 +205,13 @@ class Traffic:
 
 
 @pytest.fixture
-def old_version(tmp_path: Path) -> Path:
-    """A checkout of 0.3.0."""
-    archive = subprocess.run(
-        ["git", "-C", ROOT, "archive", OLD_COMMIT], capture_output=True, check=False
-    )
-    if archive.returncode:
-        pytest.skip(f"needs commit {OLD_COMMIT} in the Git history")
-    folder = tmp_path / "0.3.0"
-    folder.mkdir()
-    subprocess.run(["tar", "-xC", folder], input=archive.stdout, check=True)
-    (folder / "sitecustomize.py").write_text(PROVIDE_MEMFD)
-    return folder
-
-
-@pytest.fixture
-def machines(old_version: Path, tmp_path: Path) -> Iterator[list[Machine]]:
-    """A running site of the old version.
+def machines(version: str, tmp_path: Path) -> Iterator[list[Machine]]:
+    """A running site of the version.
 
     Its first machine has the controller and an edge. A cloud and two devices follow.
     """
-    machines = [Machine(tmp_path / name, old_version) for name in NAMES]
+    installed = check_out(version, tmp_path)
+    machines = [Machine(tmp_path / name, installed) for name in NAMES]
     first, cloud, *devices = machines
     for model, gain in GAINS.items():
         graph = "(float[1,3] x) => (float[1,3] y) { active = Relu(x)  y = MatMul(active, gain) }"
@@ -256,7 +244,8 @@ def machines(old_version: Path, tmp_path: Path) -> Iterator[list[Machine]]:
         first.wait_until_ready()
 
         first.run_python("-c", MARK_AS_TRAINED, str(first.home / "site")).check_returncode()
-        first.run("release", "--bundle", "bundle", "--no-canary", *SETTINGS)
+        settings = (*SETTINGS, *LOSSY_SETTINGS[version])
+        first.run("release", "--bundle", "bundle", "--no-canary", *settings)
         _join(first, cloud, "cloud")
         for device in devices:
             _join(first, device, "device")
@@ -322,6 +311,29 @@ def read_releases(first: Machine) -> dict[str, bytes]:
     return {path.name: path.read_bytes() for path in (first.home / "site/releases").glob("[0-9]*")}
 
 
+def assert_keeps_its_accounts(device: Machine, spent: dict[str, float]) -> None:
+    assert len(spent) == 2
+    assert all(read_spent_budgets(device)[name] >= value > 0 for name, value in spent.items())
+
+
+def assert_follows_new_orders(machines: list[Machine]) -> None:
+    """The upgraded site is healthy with its trained policy, and takes a release and a rollback."""
+    first, _cloud, *devices = machines
+    until(lambda: not list_problems(first), LIMIT_S)
+    for device in devices:
+        metrics = page(f"http://{device.http}/metrics")[1]
+        assert re.search(r'policy_info{digest="[0-9a-f]+",model="trained"}', metrics)
+
+    assert json.loads(first.run("release", "--slo", "25s", "--json"))["result"] == "everywhere"
+    rollout = json.loads(first.run("rollback", "--json"))["rollout"]
+    assert {node["name"] for node in rollout["nodes"]} == set(NAMES)
+
+
+def assert_its_policy_decides(device: Machine) -> None:
+    assert device.infer("trained", np.zeros(3))[1]["parameters"]["decided_by"] == "policy"
+
+
+@pytest.mark.parametrize("version", [PREVIOUS])
 @pytest.mark.parametrize(
     "is_controller_first", [True, False], ids=["controller first", "devices first"]
 )
@@ -341,28 +353,44 @@ def test_an_upgrade_keeps_the_site(machines: list[Machine], *, is_controller_fir
                 traffic[machine].finish()
                 spent = read_spent_budgets(machine)
                 machine.upgrade()
-                assert all(
-                    read_spent_budgets(machine)[name] >= value > 0 for name, value in spent.items()
-                )
-                assert len(spent) == 2
+                assert_keeps_its_accounts(machine, spent)
                 traffic[machine] = Traffic(machine, pool)
             else:
                 machine.upgrade()
             for device in devices:
                 assert_offloads_within_its_privacy_limit(device)
 
-        assert tomllib.loads(first.run("release", "--describe")) == rename_keys(
-            tomllib.loads(configuration)
-        )
+        assert tomllib.loads(first.run("release", "--describe")) == tomllib.loads(configuration)
         assert read_releases(first) == releases
-        until(lambda: not list_problems(first), LIMIT_S)
-        for device in devices:
-            metrics = page(f"http://{device.http}/metrics")[1]
-            assert re.search(r'policy_info{digest="[0-9a-f]+",model="trained"}', metrics)
-
-        assert json.loads(first.run("release", "--slo", "25s", "--json"))["result"] == "everywhere"
-        rollout = json.loads(first.run("rollback", "--json"))["rollout"]
-        assert {node["name"] for node in rollout["nodes"]} == set(NAMES)
+        assert_follows_new_orders(machines)
         for device in devices:
             traffic[device].finish()
-            assert device.infer("trained", np.zeros(3))[1]["parameters"]["decided_by"] == "policy"
+            assert_its_policy_decides(device)
+
+
+@pytest.mark.parametrize("version", [OLDEST])
+def test_an_older_site_is_kept_if_all_its_machines_stop_first(machines: list[Machine]) -> None:
+    first, _cloud, *devices = machines
+    configuration = first.run("release", "--describe")
+    releases = read_releases(first)
+    for device in devices:
+        assert_offloads_within_its_privacy_limit(device)
+    spent = {device: read_spent_budgets(device) for device in devices}
+
+    for machine in reversed(machines):
+        machine.stop()
+    for machine in machines:
+        machine.start_upgraded()
+
+    with ThreadPoolExecutor() as pool:
+        for device in devices:
+            assert_keeps_its_accounts(device, spent[device])
+            assert_offloads_within_its_privacy_limit(device)
+            Traffic(device, pool).finish()
+    assert tomllib.loads(first.run("release", "--describe")) == rename_keys(
+        tomllib.loads(configuration)
+    )
+    assert read_releases(first) == releases
+    assert_follows_new_orders(machines)
+    for device in devices:
+        assert_its_policy_decides(device)
