@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable, Sequence
 
 import numpy as np
@@ -15,6 +16,7 @@ from drlctl.runtime.errors import InvalidTensor, MalformedMessage
 from drlctl.runtime.inference.predictions import find_best_class
 from drlctl.runtime.messages import ANSWERED, Outcome
 from drlctl.runtime.messages.common import OmittedOutputs
+from drlctl.runtime.transport.codecs.payload import MAX_TENSOR_BYTES
 from drlctl.runtime.transport.multiplexer import Reply
 
 Read = Callable[[Outcome, Sequence[np.ndarray], Manifest, RequestInput], InferenceResponse]
@@ -24,7 +26,10 @@ Read = Callable[[Outcome, Sequence[np.ndarray], Manifest, RequestInput], Inferen
 def read_list_response(
     read: Read, reply: Reply, manifest: Manifest, sent: RequestInput, omitted: OmittedOutputs
 ) -> InferenceResponse:
-    """The response with a row of each tensor and an item for each text. Raises like `read`."""
+    """The response with a row of each tensor and an item for each text.
+
+    Raises like `read`, and InvalidTensor if padding makes an output too large.
+    """
     outcome, outputs = reply
     if len(sent.items) == 1:  # it has travelled as a plain text
         whole = read(outcome, outputs, manifest, sent)
@@ -54,8 +59,17 @@ def _stack_padded(tensors: Sequence[np.ndarray]) -> np.ndarray:
     """[N, ...] from each text's tensor, without its batch axis. Zeros fill up the shorter ones."""
     has_batch_axis = all(tensor.shape[:1] == (1,) for tensor in tensors)
     rows = [tensor[0] for tensor in tensors] if has_batch_axis else tensors
-    shape = map(max, zip(*(row.shape for row in rows), strict=True))
-    stacked = np.zeros((len(rows), *shape), tensors[0].dtype)
+    shape = [len(rows), *map(max, zip(*(row.shape for row in rows), strict=True))]
+    dtype = tensors[0].dtype
+
+    # One long text among short ones multiplies the size.
+    if math.prod(shape) * dtype.itemsize > MAX_TENSOR_BYTES:
+        raise InvalidTensor(
+            f"an output padded to the longest text is {dtype}{shape}, and may have at most"
+            f" {MAX_TENSOR_BYTES} bytes; send fewer texts, or ask for fewer outputs"
+        )
+
+    stacked = np.zeros(shape, dtype)
     for index, row in enumerate(rows):
         corner = tuple(slice(extent) for extent in row.shape)
         stacked[index, ...][corner] = row

@@ -12,8 +12,12 @@ from collections.abc import Iterator, Sequence
 import numpy as np
 
 from drlctl.runtime.artifacts.text_list import Rows, join_rows, split_rows
+from drlctl.runtime.errors import InvalidTensor
 from drlctl.runtime.inference.batching import stack, unstack
 from drlctl.runtime.inference.engine import Engine
+from drlctl.runtime.inference.predictions import omit_outputs
+from drlctl.runtime.messages.common import OmittedOutputs
+from drlctl.runtime.transport.codecs.payload import MAX_TENSOR_BYTES
 from drlctl.runtime.transport.codecs.raw import make_tensor_spec
 
 RUN_TOKENS = 512
@@ -23,13 +27,29 @@ _Segment = tuple[str, int, int, int | None]
 """The variant, the first stage, the stage after the last, and the exit."""
 
 
-def run_texts(engine: Engine, segment: _Segment, tensors: Sequence[np.ndarray]) -> list[np.ndarray]:
-    """`Engine.run` for each text of a list. The result is a list too."""
+def run_texts(
+    engine: Engine, segment: _Segment, tensors: Sequence[np.ndarray], omitted: OmittedOutputs = ()
+) -> list[np.ndarray]:
+    """`Engine.run` for each text of a list. The result is a list too.
+
+    An output for each token would take gigabytes for a long list. So the omitted outputs are
+    dropped after each run, and InvalidTensor is raised once the others exceed a message.
+    """
     rows = split_rows(tensors)
     outputs: dict[int, Sequence[np.ndarray]] = {}
+    num_bytes = 0
     for group in _group_by_shape(rows):
         results = _run_together(engine, segment, [rows[index] for index in group])
-        outputs.update(zip(group, results, strict=True))
+        for index, result in zip(group, results, strict=True):
+            outputs[index] = omit_outputs(result, omitted)
+            num_bytes += sum(tensor.nbytes for tensor in outputs[index])
+
+        if num_bytes > MAX_TENSOR_BYTES:
+            raise InvalidTensor(
+                f"the outputs of {len(outputs)} of the {len(rows)} texts have {num_bytes} bytes,"
+                f" and one message carries at most {MAX_TENSOR_BYTES}; send fewer texts, or ask"
+                " for fewer outputs"
+            )
     return join_rows([outputs[index] for index in range(len(rows))])
 
 

@@ -384,7 +384,7 @@ def _run_on(
         )
         return _Ran(engine.run_batch(*segment, inputs), job.exit, reference_s)
     if job.start < job.stop and engine.manifest.is_text_list(job.variant, job.start, inputs[0]):
-        outputs = run_texts(engine, segment, inputs[0])
+        outputs = run_texts(engine, segment, inputs[0], () if job.exit is None else job.omitted)
         return _Ran([outputs], job.exit, engine.manifest.sum_reference_s(*segment))
     response = run_segment(engine, *segment, early=job.early, tensors=inputs[0])
     return _Ran([response.tensors], response.exit, response.reference_s)

@@ -31,18 +31,21 @@ NETWORKS = {
 }
 
 
+def build_engine(folder: Path, text: str, **weights: np.ndarray) -> Engine:
+    tokenizer = Tokenizer(models.WordLevel({"?": 0, "a": 1, "b": 2}, "?"))
+    tokenizer.pre_tokenizer = pre_tokenizers.Whitespace()
+    tokenizer.save(str(folder / "tokenizer.json"))
+    file = write(folder, text, **weights)
+    return Engine(build_spec(add_spec(str(file), ModelOptions(variants=("fp32",))), folder))
+
+
 @pytest.mark.slow
 @pytest.mark.parametrize("network", NETWORKS)
 def test_each_text_gets_its_own_outputs_at_every_cut(network: str, tmp_path: Path) -> None:
-    tokenizer = Tokenizer(models.WordLevel({"?": 0, "a": 1, "b": 2}, "?"))
-    tokenizer.pre_tokenizer = pre_tokenizers.Whitespace()
-    tokenizer.save(str(tmp_path / "tokenizer.json"))
     rows, body = NETWORKS[network]
     words, w, v = np.random.default_rng(0).standard_normal((3, 3, 3), np.float32)
     text = f"(int64[{rows},T] input_ids) => (float[{rows},3] y) {{ {body} }}"
-    file = write(tmp_path, text, words=words, w=w, v=v)
-    options = ModelOptions(variants=("fp32",))
-    engine = Engine(build_spec(add_spec(str(file), options), tmp_path))
+    engine = build_engine(tmp_path, text, words=words, w=w, v=v)
     manifest = engine.manifest
     _, end, exit = manifest.whole_segment
     alone = [engine.run("fp32", 0, end, exit, to_input(text, manifest).tensors) for text in TEXTS]
@@ -73,6 +76,42 @@ def test_each_text_gets_its_own_outputs_at_every_cut(network: str, tmp_path: Pat
     encoded = ComputeWorker({"net": engine}, Mock()).perform(job)
     assert not encoded.error
     np.testing.assert_equal(unpack(encoded.payload).tensors, tokens)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("omitted", [(1,), ()])
+def test_a_long_list_holds_no_more_outputs_than_a_message_carries(
+    omitted: tuple[int, ...], tmp_path: Path
+) -> None:
+    text = (
+        "(int64[N,T] input_ids) => (float[N,1024] means, float[N,T,1024] tokens) {"
+        " tokens = Gather(words, input_ids) means = ReduceMean<axes=[1], keepdims=0>(tokens) }"
+    )
+    engine = build_engine(tmp_path, text, words=np.ones((3, 1024), np.float32))
+    start, stop, exit = engine.manifest.whole_segment
+    job = Run(
+        request_id=1,
+        model="net",
+        variant="fp32",
+        start=start,
+        stop=stop,
+        exit=exit,
+        early=(),
+        payload=pack(to_input(["a " * 128] * 256, engine.manifest).tensors),
+        codec="identity",
+        slowdown=1.0,
+        omitted=omitted,
+    )
+    worker = ComputeWorker({"net": engine}, Mock())
+    engine.run = Mock(wraps=engine.run)
+    done = worker.perform(job)
+
+    if omitted:
+        rows = split_rows(unpack(done.payload).tensors)
+        assert [(means.shape, tokens.size) for means, tokens in rows] == [((1, 1024), 0)] * 256
+    else:
+        assert "send fewer texts" in done.error
+        assert engine.run.call_count == 32, "each run gives just over 2 MiB"
 
 
 def test_rows_of_any_rank_survive() -> None:
