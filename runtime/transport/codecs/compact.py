@@ -77,7 +77,7 @@ class Compact(IdentityCodec):
 
         try:
             return _restore(parameters, np.frombuffer(frame, np.uint8), spec)
-        except (ValueError, IndexError) as exc:
+        except (ValueError, IndexError, OverflowError) as exc:
             raise MalformedMessage(
                 f"{len(frame)} bytes with {parameters} do not give {spec.dtype}{list(spec.shape)}:"
                 f" {exc}"
@@ -137,7 +137,7 @@ def _order_bits(values: np.ndarray) -> np.ndarray:
 
 
 def _restore(parameters: Differences, frame: np.ndarray, spec: TensorSpec) -> np.ndarray:
-    """Raises ValueError or IndexError if the three do not fit each other."""
+    """Raises ValueError, IndexError or OverflowError if the three do not fit each other."""
     form = parameters.form
     if spec.dtype not in (("uint8", "int16") if form == "integers" else ("float32",)):
         raise ValueError("that form has another type")

@@ -95,6 +95,12 @@ def test_any_frame_gives_the_specified_tensor_or_is_refused(
     assert make_tensor_spec(tensor) == spec
 
 
+def test_an_axis_that_no_tensor_has_is_refused() -> None:
+    header = TensorHeader(parameters=Differences(form="integers", axes=(1 << 63,), num_values=0))
+    with pytest.raises(MalformedMessage):
+        Compact().decode(header, bytes(4), TensorSpec(shape=(4,), dtype="uint8"))
+
+
 def test_a_frame_of_another_shape_is_refused() -> None:
     payload = pack([PIXELS], COMPACT)
     with pytest.raises(MalformedMessage, match=r"do not give uint8\[1, 3, 161, 224\]"):
