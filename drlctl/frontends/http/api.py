@@ -423,13 +423,13 @@ async def _prepare(
     for model in (_find_model(device, path), *others):
         try:
             asked, data = await _parse_body(request, body, model.manifest)
+            if asked and asked.parameters:
+                options = options | _read_options(asked.parameters, path["name"], is_query=False)
             if asked:
                 options = options | {
                     "tensors": True,
                     "outputs": [each.name for each in asked.outputs or ()],
                 }
-                if asked.parameters:
-                    options |= _read_options(asked.parameters, path["name"], is_query=False)
             prepare = partial(
                 prepare_request,
                 data,
@@ -479,15 +479,11 @@ async def _parse_body(
     A text, an image or a WAV file has none of the protocol's JSON.
     """
     json_bytes = _read_length(request, JSON_LENGTH)
+    may_have_texts = json_bytes is None and manifest.text is not None
     if json_bytes is None:
         if _is_whole_input(request, body, manifest):
             _check_whole_input(request, body)
             return None, body
-
-        may_have_texts = manifest.text is not None and len(body) <= SMALL_BODY_BYTES
-        texts = read_plain_texts(body) if may_have_texts else None
-        if texts:
-            return None, texts
         json_bytes = len(body)
 
     if json_bytes > len(body):
@@ -501,9 +497,15 @@ async def _parse_body(
 
     text = memoryview(body)[:json_bytes]
     binary = memoryview(body)[json_bytes:]
-    if _is_quick_to_parse(text, len(body), manifest):
+
+    def parse() -> tuple[InferenceRequest | None, Data]:
+        if may_have_texts and (texts := read_plain_texts(body)):
+            return None, texts
         return read_request(text, binary, manifest)
-    return await asyncio.wrap_future(_READER.submit(read_request, text, binary, manifest))
+
+    if _is_quick_to_parse(text, len(body), manifest):
+        return parse()
+    return await asyncio.wrap_future(_READER.submit(parse))
 
 
 def _is_whole_input(request: HttpRequest, body: bytearray, manifest: Manifest) -> bool:

@@ -133,6 +133,7 @@ def test_http_gives_the_logits_on_request_and_to_triton_clients(served: Served) 
     for query, body, expected in (
         ("&tensors=true", file, served.logits),
         ("", asked, served.logits),
+        ("", asked | {"parameters": {"tensors": False}}, served.logits),
         ("", asked | {"outputs": [{"name": "class_map"}]}, served.class_map),
     ):
         (output,) = call_api(served.place, PATH + query, body)[1]["outputs"]

@@ -15,6 +15,7 @@ from hypothesis import given, strategies
 from tokenizers import Tokenizer, models, pre_tokenizers, processors
 
 from drlctl import AsyncClient, Client
+from drlctl.client import text_responses
 from drlctl.client.request_inputs import to_input
 from drlctl.runtime.artifacts import text_input
 from drlctl.runtime.artifacts.manifest import Manifest
@@ -171,6 +172,28 @@ def test_http_takes_a_list_of_texts(frontend: str) -> None:
     tokens, means = call_api(frontend, path, {"inputs": [given]})[1]["outputs"]
     assert (means["shape"], means["data"]) == ([2, 2], [3, 0, 2.5, 0])
     assert (tokens["shape"], tokens["data"][::2]) == ([2, 3, 2], [2, 4, 3, 2, 3, 0])
+
+
+@pytest.mark.live
+def test_http_takes_a_list_whose_escaped_characters_have_over_a_megabyte(frontend: str) -> None:
+    status, reply = call_api(frontend, "/v2/models/net/infer", {"text": ["é" * 1000] * 200})
+    assert (status, len(reply["items"])) == (200, 200)
+
+
+@pytest.mark.live
+def test_padding_may_not_make_the_outputs_of_a_list_larger_than_a_message(
+    frontend: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(text_responses, "MAX_TENSOR_BYTES", 400)
+
+    def send(texts: list[str]) -> tuple[int, Any]:
+        given = {"name": "text", "shape": [len(texts)], "datatype": "BYTES", "data": texts}
+        return call_api(frontend, "/v2/models/net/infer", {"inputs": [given]})
+
+    assert send([""] * 20)[0] == 200
+    status, reply = send([""] * 19 + ["red red"])
+    assert status == 400
+    assert "float32[20, 4, 2]" in reply["error"]
 
 
 @pytest.mark.live
