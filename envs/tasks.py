@@ -1,7 +1,7 @@
 """The benchmark's tasks: frozen problems on which learning algorithms can be compared.
 
 A task fixes a scenario, its actions and its observation. The agent sees only measurements, without
-the predicted costs and the mask of the general environments. docs/train/benchmark.md describes
+the predicted costs and the mask of the general environments. docs/train/own-algorithm.md describes
 them.
 
 Nothing that a task depends on may change. If tests/drlctl/workflows/test_tasks.py finds that it

@@ -15,6 +15,7 @@ import typer.main
 
 from benchmarks.__main__ import find_benchmarks
 from benchmarks.policies.replay.settings import Replay
+from docs.generate.results import find_pages_with_tables
 from drlctl.cli import app
 from drlctl.client.inference import LABEL
 from drlctl.envs.scenario import read_scenario
@@ -49,6 +50,8 @@ WRITTEN_BY_READERS = {
 FOLDER = re.compile(rf"`((?:{'|'.join(FOLDERS)})/[a-z_/]*)`")
 PYTHON_FILE = re.compile(r"`([a-z_0-9/]+\.(?:py|toml))`")
 LINK = re.compile(r"\]\(([^)#]+)[^)]*\)")
+SECTION_LINK = re.compile(r"\]\(([\w./-]+\.md|)#([^)]+)\)")
+HEADING = re.compile(r"^#+ (.*)", re.MULTILINE)
 COMMAND = re.compile(r"^(?:\w*\$)? *(drlctl [a-z-].*)$", re.MULTILINE)
 QUOTED_COMMAND = re.compile(r"`drlctl\s+([a-z][^`]*)")
 SCENARIO = re.compile(r"^```toml\n(.*?)^```", re.MULTILINE | re.DOTALL)
@@ -83,6 +86,29 @@ def all_files() -> set[str]:
     """The files at the top of the repository, and all those of its packages."""
     paths = [*ROOT.iterdir(), *(path for folder in FOLDERS for path in (ROOT / folder).rglob("*"))]
     return {path.relative_to(ROOT).as_posix() for path in paths if path.is_file()}
+
+
+@functools.cache
+def read_anchors(page: Path) -> set[str]:
+    """The anchors that GitHub gives the page's headings."""
+    prose = "".join(page.read_text(encoding="utf-8").split("```")[::2])
+    titles = [re.sub(r"[^\w\- ]", "", title.lower()) for title in HEADING.findall(prose)]
+    return {title.replace(" ", "-") for title in titles}
+
+
+@pytest.mark.slow
+@pages()
+def test_linked_sections_exist(page: Path) -> None:
+    missing = [
+        f"{name}#{anchor}"
+        for name, anchor in SECTION_LINK.findall(page.read_text(encoding="utf-8"))
+        if anchor not in read_anchors(page.parent / (name or page.name))
+    ]
+    assert missing == []
+
+
+def test_only_the_results_page_has_measured_tables() -> None:
+    assert find_pages_with_tables() == [ROOT / "docs" / "evaluate" / "results.md"]
 
 
 @pytest.mark.slow
@@ -168,7 +194,7 @@ def test_scenarios_are_valid(page: Path, tmp_path: Path) -> None:
 
 
 def test_the_heuristic_on_its_page_is_the_tested_example() -> None:
-    page = (ROOT / "docs" / "evaluate" / "write-a-heuristic.md").read_text(encoding="utf-8")
+    page = (ROOT / "docs" / "train" / "own-algorithm.md").read_text(encoding="utf-8")
     code = (
         page.partition("Save it as `frugal.py`")[2].partition("```python\n")[2].partition("```")[0]
     )

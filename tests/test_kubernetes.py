@@ -185,7 +185,7 @@ def kill_pod(name: str) -> None:
 
 @pytest.fixture
 def device(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Device]:
-    """Install the site as docs/deploy/kubernetes.md says, and join a device."""
+    """Install the site as docs/deploy/containers.md says, and join a device."""
     monkeypatch.setattr("tests.support.live.waiting.POLL_S", 0.5)  # some conditions run kubectl
     models = Path(CLUSTER, "models")
     network = write(models, f"(float[1,3,16,16] x) => (float[1,3] rgb) {{ {COLOURS} }}")

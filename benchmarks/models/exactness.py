@@ -9,8 +9,7 @@ Each model is added with a poor sample, and then gets other inputs.
 A joined device answers over HTTP under the default policy, first calmly and then under overload. A
 second site may degrade, but its requests demand exact responses. The exit code is 1 after a
 difference, a lossy choice, an error, or a load without a prediction. WORK keeps the logs and the
-added models; delete WORK/NAME to add one again. docs/reference/networks.md describes the folder
-INPUTS.
+added models; delete WORK/NAME to add one again. real_models.py describes the folder INPUTS.
 """
 
 from __future__ import annotations

@@ -6,8 +6,17 @@ The nodes are a device, an edge and a cloud.
     pip install nudenet ddddocr rapidocr-onnxruntime silero-vad magika
     python -m benchmarks.models.real_models WORK INPUTS [NAME ...]
 
-WORK keeps the added models and the makers' predictions. docs/reference/networks.md has the result,
-and describes the folder INPUTS.
+WORK keeps the added models and the makers' predictions. INPUTS has these folders:
+
+    photographs  every tenth image of github.com/EliSchwartz/imagenet-sample-images
+    ultraface    a clone of github.com/Linzaer/Ultra-Light-Fast-Generic-Face-Detector-1MB
+    people       the folder imgs of that clone
+    pages        test images of github.com/RapidAI/RapidOCR
+    words        lines cut from those pages
+    speech       WAV files of 3 s at 16 kHz, with three digits of the Free Spoken Digit Dataset
+    sentences    the lines of the Zen of Python, one in each file
+    files        files with 32 different suffixes
+    camera       frames of the highway in github.com/andrewssobral/bgslibrary, for exactness.py
 """
 
 from __future__ import annotations

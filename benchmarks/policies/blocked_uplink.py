@@ -2,7 +2,7 @@
 
     python -m benchmarks.policies.blocked_uplink [--seeds 5] [--steps 200000]
 
-It prints the table of docs/train/benchmark.md. PPO has the hyperparameters of the other tasks, and
+It prints a table of docs/evaluate/results.md. PPO has the hyperparameters of the other tasks, and
 a stack of frames. Its score is that of its last checkpoint, so the test episodes select nothing.
 """
 

@@ -2,7 +2,7 @@
 
     python -m benchmarks.policies.tasks [TASK...] [--algos ppo dqn a2c] [--seeds 5] [--ray ADDRESS]
 
-It prints the table of docs/train/benchmark.md, and writes OUT/curves.png. OUT/curves.json has the
+It prints a table of docs/evaluate/results.md, and writes OUT/curves.png. OUT/curves.json has the
 cost of every test episode. An algorithm has the same hyperparameters in all tasks. Its score is
 that of its last checkpoint, so the test episodes select nothing. Ray's workers need this
 repository.

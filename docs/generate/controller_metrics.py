@@ -8,7 +8,7 @@ from docs.generate.markdown import page, table
 from drlctl.controller.metrics import REASONS, Metrics
 
 TEXT = """\
-The controller exports these Prometheus metrics at `/metrics`. [Monitoring](../deploy/watch.md)
+The controller exports these Prometheus metrics at `/metrics`. [Monitoring](../deploy/operating.md)
 shows how to scrape them, and has example alerts. The process's CPU time, memory and open files
 are exported as `process_*`."""
 

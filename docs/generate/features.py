@@ -13,7 +13,7 @@ drlctl's networks see these features. The default observation of the Gymnasium e
 those with an index, and [a view](../train/own-algorithm.md#observations) can have the others.
 Each feature is divided by its unit and clipped to its range. T is the deadline of the workload.
 The key `mask` is 0 for a decision whose server is unreachable, that the owner's rules forbid, or
-that [a rule of thumb](../train/policy.md#what-it-sees-and-what-it-chooses) removes."""
+that [a rule of thumb](../train/mdp.md#the-action-mask) removes."""
 
 
 def features_page() -> str:

@@ -7,8 +7,8 @@ from drlctl.monitoring.node_metrics import EVENTS, NODE_METRICS, NodeMetric
 
 TEXT = """\
 `drlctl join --http HOST:PORT` exports these Prometheus metrics at `/metrics`.
-[Monitoring](../deploy/watch.md) shows how to scrape them. They are at most one second old. The
-process's CPU time, memory and open files are exported as `process_*`."""
+[Monitoring](../deploy/operating.md) shows how to scrape them. They are at most one second old.
+The process's CPU time, memory and open files are exported as `process_*`."""
 
 
 def node_metrics_page() -> str:

@@ -84,7 +84,8 @@ print(summary.policies["cloud-only"].difference.phrase)
         " simulator. `drlctl/OffloadLive-v2` starts the nodes of the scenario as processes and"
         " sends real requests. Both have the same spaces and rewards. `gymnasium.make` passes its"
         " keyword arguments to `make_sim` and `make_live`, and `gymnasium.make_vec` to"
-        " `make_sim_vec`. It also registers [the benchmark's tasks](../train/benchmark.md), whose"
+        " `make_sim_vec`. It also registers"
+        " [the benchmark's tasks](../train/own-algorithm.md#the-benchmark), whose"
         " arguments go to `make_task`.",
         """\
 import drlctl
@@ -124,20 +125,20 @@ with drlctl.Client() as client:
     print(client.infer("photo.jpg").prediction)
 ```
 
-[Python client](../deploy/python-client.md) lists all inputs and errors.""",
+[Send requests](../deploy/requests.md#python) lists all inputs and errors.""",
         "",
         (drlctl.Client, RequestOptions, drlctl.AsyncClient, drlctl.InferenceResponse),
     ),
     Section(
         "Video",
-        "`infer_video` yields the frames of [a camera or a recording](../deploy/video.md) with"
+        "`infer_video` yields the frames of [a camera or a recording](../deploy/cameras.md) with"
         " their results.",
         "",
         (drlctl.infer_video, drlctl.InferredFrame),
     ),
     Section(
         "ONNX Runtime",
-        "[One changed line](../deploy/python-client.md#offload-an-onnx-runtime-application)"
+        "[One changed line](../deploy/requests.md#offload-an-onnx-runtime-application)"
         " offloads an ONNX Runtime application.",
         "",
         (drlctl.InferenceSession, drlctl.patch_onnxruntime),

@@ -26,8 +26,8 @@ from drlctl.runtime.profiling.tables.config import TableConfig
 
 INTRODUCTION = """\
 `python -m benchmarks.policies.replay FOLDER` reads `replay.toml` in this folder.
-[Replay a paper](../evaluate/replay-a-paper.md) has an example. An unknown key is an error, and
-the message names the key."""
+[Replay a paper](../evaluate/studies.md#replay-a-paper) has an example. An unknown key is an error,
+and the message names the key."""
 
 TABLES: dict[str, type[msgspec.Struct]] = {
     "Top of the file": Replay,
@@ -88,7 +88,7 @@ def replays_page(tables: Path) -> str:
     introduction = (
         "Experiments of papers, played in the simulator from the papers' own measurements."
         " Published figures stand beside the simulated ones. [Replay a"
-        " paper](../evaluate/replay-a-paper.md) explains how to add one."
+        " paper](../evaluate/studies.md#replay-a-paper) explains how to add one."
     )
     outcomes, parts = list[str](), list[str]()
     for name in shipped_replays():

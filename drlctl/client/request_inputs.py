@@ -57,7 +57,7 @@ Data = (
     | ArrayLike
     | Mapping[str, ArrayLike]
 )
-"""The input of one request. docs/deploy/python-client.md has all kinds."""
+"""The input of one request. docs/deploy/requests.md has all kinds."""
 
 DRAWINGS = "digits"
 """The data set whose models expect drawings prepared by `load_drawing`."""

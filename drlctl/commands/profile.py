@@ -65,7 +65,7 @@ def command(
             "--from",
             help=(
                 "Make the profile from a table of measurements instead of measuring: a CSV file,"
-                " or a .toml file that describes one (docs/reference/measured-tables.md). MODEL"
+                " or a .toml file that describes one (docs/reference/formats.md). MODEL"
                 " then chooses a model of the table, or names it [default: measure]."
             ),
         ),

@@ -212,7 +212,7 @@ def make_sb3_vec(
 
     Args:
         scenario: The name of a built-in scenario, the path of a TOML file, a `Scenario`, or the id
-            of a [benchmark task](../train/benchmark.md).
+            of a [benchmark task](../train/own-algorithm.md#the-benchmark).
         num_envs: The number of environments.
         reward_scale: A factor for all rewards.
         details: Also put these entries into each info, which takes time:

@@ -42,7 +42,7 @@ class TaskBaselines(NamedTuple):
 
 
 def score_task(task_id: str, act: Callable[[Any], Any], env: Any = None) -> TaskScore:
-    """Score an agent on the test episodes of a [benchmark task](../train/benchmark.md).
+    """Score an agent on the test episodes of a [benchmark task](../train/own-algorithm.md).
 
     All 200 episodes run side by side in the compiled simulator.
 

@@ -28,7 +28,7 @@ The other three are rules of thumb, which choose among the allowed decisions:
 Rules 2 to 4 are the owner's rules, which episodes enforce even if a policy ignores the mask
 (owner_rules.py). Rules 4 and 7 apply only with graceful degradation. Rules 5 and 6 together are the
 rule against *detours*, without which the pretrained policy takes too many on a weak device.
-docs/evaluate/results.md has the effect of the rules of thumb.
+Without the rules of thumb, fewer requests are on time in overload and in bursts.
 
 If only degraded decisions suffice for an insured request, its expected losses (insurance.py) take
 the place of rules 5 to 7. For a late request, rules 4 and 7 keep the fastest decisions.

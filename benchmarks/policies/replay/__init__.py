@@ -2,5 +2,5 @@
 
     papers/NAME/replay.toml --settings.py--> Replay --play.py--> Played --report.py--> Report
 
-A replay is data: docs/evaluate/replay-a-paper.md documents the format.
+A replay is data: docs/evaluate/studies.md documents the format.
 """

@@ -1,4 +1,4 @@
-# A site's controller and edges on Kubernetes: see docs/deploy/kubernetes.md.
+# A site's controller and edges on Kubernetes: see docs/deploy/containers.md.
 # Set the image and the two values below.
 apiVersion: kustomize.config.k8s.io/v1beta1
 kind: Kustomization

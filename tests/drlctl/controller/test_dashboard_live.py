@@ -44,7 +44,7 @@ def control(site: Up, query: str) -> None:
 
 
 def test_the_failures_of_server_only_are_not_charged_to_drlctl(tab: Any) -> None:
-    """The experiment of docs/deploy/watch.md."""
+    """The controls of docs/deploy/operating.md."""
 
     def has_only_responses() -> bool:
         """A busy host may make a request late, but only Server only loses any."""

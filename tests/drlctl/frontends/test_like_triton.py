@@ -1,4 +1,4 @@
-"""Tests that send the same generated requests to real Triton and to drlctl. docs/deploy/http-api.md
+"""Tests that send the same generated requests to real Triton and to drlctl. docs/deploy/requests.md
 lists the differences.
 """
 

@@ -1,4 +1,4 @@
-"""The journey of docs/train/for-a-site.md, on a site of `drlctl init` and two devices that have
+"""The journey of docs/train/policy.md, on a site of `drlctl init` and two devices that have
 joined, without a cloud.
 """
 
