@@ -16,6 +16,7 @@
     |   |   `-- InvalidTable        table of measurements without what a profile needs
     |   `-- NotAllowed              something that the user or a node's operator has not allowed
     |-- InvalidConfig           78  invalid scenario or configuration file (also a ValueError)
+    |   `-- NewerFormat             a file of a site that only a later version can read
     |-- PeerError               76  error of another process
     |   |-- MalformedMessage        bytes that are not a message (also a ValueError)
     |   |   `-- OtherVersion        a message from an incompatible version of drlctl
@@ -125,6 +126,13 @@ class InvalidConfig(DrlctlError, ValueError):
     """
 
     exit_code = 78
+
+
+class NewerFormat(InvalidConfig):
+    """A file of a site or a machine in a format that only a later version of drlctl can read.
+
+    Unlike a damaged file, it is never skipped or replaced.
+    """
 
 
 class PeerError(DrlctlError):

@@ -22,7 +22,7 @@ from pathlib import Path
 
 from msgspec.structs import replace
 
-from drlctl.runtime.errors import DrlctlError, InvalidConfig, NotAllowed
+from drlctl.runtime.errors import DrlctlError, InvalidConfig, NewerFormat, NotAllowed
 from drlctl.runtime.host.logs import log_state
 from drlctl.runtime.keys.keyring import hold_allowed
 from drlctl.runtime.messages import Membership, MembershipQuery, Place
@@ -133,6 +133,8 @@ class RunningMember:
                 self.is_saved = True
         except OSError as exc:
             error = exc.strerror or str(exc)
+        except NewerFormat as exc:
+            error = str(exc)
 
         fault = describe_disk(self.folder, error)
         if fault and not self.disk_fault:

@@ -41,6 +41,7 @@ from drlctl.runtime.messages import (
 )
 from drlctl.runtime.messages.site import Host, MachineName
 from drlctl.runtime.storage.files import (
+    check_format_with_spare,
     encode_json,
     hold_lock,
     read_with_spare,
@@ -55,6 +56,7 @@ from drlctl.site.members import HOW_TO_INVITE
 from drlctl.site.tokens import Token, to_sign
 
 MACHINE_NAME = "machine.json"
+MACHINE_FORMAT = 1
 SERVER_PORT = 7002
 """Not 7000, on which AirPlay listens on a Mac."""
 DEVICE_LISTEN = "tcp://127.0.0.1:7001"
@@ -130,6 +132,7 @@ class NodeOptions(msgspec.Struct, frozen=True, kw_only=True):
 class Machine(msgspec.Struct, frozen=True, kw_only=True):
     """The content of MACHINE_NAME."""
 
+    format: int = MACHINE_FORMAT
     controller_key: str
     controller_host: str
     """The host at which the machine last reached the controller."""
@@ -199,6 +202,7 @@ def make_wildcard_address(port: int) -> str:
 
 def read_machine(folder: Path) -> Machine | None:
     """Read a machine's file; None if the machine has not joined. Raises InvalidConfig."""
+    check_format_with_spare(folder / MACHINE_NAME, MACHINE_FORMAT)
     return read_with_spare(
         folder / MACHINE_NAME,
         Machine,
@@ -209,7 +213,11 @@ def read_machine(folder: Path) -> Machine | None:
 
 
 def save_machine(folder: Path, machine: Machine) -> None:
-    """Write the machine's file and its spare copy. Raises OSError."""
+    """Write the machine's file and its spare copy.
+
+    Raises OSError, and NewerFormat if a command of a later version has written it meanwhile.
+    """
+    check_format_with_spare(folder / MACHINE_NAME, MACHINE_FORMAT)
     write_with_spare(folder / MACHINE_NAME, encode_json(machine))
 
 

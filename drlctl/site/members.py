@@ -31,6 +31,7 @@ from drlctl.runtime.keys.keyring import Holder, Role, write_allowed
 from drlctl.runtime.messages import TIERS, JoinQuery, Membership, Place, ServerPlace
 from drlctl.runtime.messages.site import Member, MemberKind
 from drlctl.runtime.storage.files import (
+    check_format_with_spare,
     encode_json,
     get_spare_path,
     hold_lock,
@@ -44,6 +45,7 @@ from drlctl.site.folder import describe_disk
 from drlctl.site.tokens import MAX_HOSTS, to_sign
 
 MEMBERS_NAME = "members.json"
+MEMBERS_FORMAT = 1
 SHA256_DIGITS = 64
 MAX_CHANGES = 10_000
 MAX_DEPARTED = 256
@@ -110,6 +112,7 @@ class Invitation(msgspec.Struct, kw_only=True):
 class Members(msgspec.Struct, kw_only=True):
     """The content of MEMBERS_NAME."""
 
+    format: int = MEMBERS_FORMAT
     listen: str
     """Address of the controller."""
     http: str
@@ -420,6 +423,7 @@ def has_members(folder: Path) -> bool:
 
 def read_members(folder: Path) -> Members:
     """The members of a site. Raises InvalidConfig."""
+    check_format_with_spare(folder / MEMBERS_NAME, MEMBERS_FORMAT)
     members = read_with_spare(
         folder / MEMBERS_NAME,
         Members,

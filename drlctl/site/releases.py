@@ -142,7 +142,7 @@ class ReleaseFolder:
         """A release.
 
         `signers`: public keys, one of which must have signed it; None: that does not matter. Raises
-        InvalidRelease.
+        InvalidRelease and NewerFormat.
         """
         path = self.path / f"{number}.json"
         try:
@@ -155,7 +155,7 @@ class ReleaseFolder:
     def _read_file(self, path: Path, number: int, signers: frozenset[str] | None) -> StoredRelease:
         try:
             data = path.read_bytes()
-            release = read_release(data)
+            release = read_release(data, path)
         except (OSError, InvalidRelease) as exc:
             raise InvalidRelease(
                 f"cannot read release {number} from {path}: {exc}; restore it from a backup"
@@ -279,7 +279,7 @@ class ReleaseFolder:
         """Let no other process add or remove releases during the block.
 
         If the block fails, the files and releases that it has added are removed. Raises NotStored
-        in place of OSError.
+        in place of OSError, and NewerFormat before any change if a release has a later format.
         """
         try:
             self.path.mkdir(parents=True, exist_ok=True)
@@ -385,17 +385,22 @@ class ReleaseFolder:
         self._remove_unused()
 
     def _remove_unused(self) -> None:
-        """Remove the files that no release names."""
+        """Remove the files that no release names, unless it is unknown which those are."""
+        numbers = self.numbers()
+        intact = list(self.read_intact(numbers))
+        if len(intact) < len(numbers):
+            return
+
         needed: set[str] = set()
         try:
-            for release, file in map(self.read, self.numbers()):
+            for release, file in intact:
                 models = [
                     one
                     for model in release.models
                     for one in (model.manifest, *list_stored_files(self.manifest(model)))
                 ]
                 needed.update(one.sha256 for one in (file, *release.policy_files, *models))
-        except InvalidRelease, UnknownModel:  # it is unknown what is needed
+        except InvalidRelease, UnknownModel:
             return
 
         for path in self._list_contents():

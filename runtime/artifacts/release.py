@@ -5,7 +5,8 @@ A release identifies them by the hashes of their files.
 
 from __future__ import annotations
 
-from collections.abc import Collection
+from collections.abc import Collection, Iterator
+from contextlib import contextmanager
 from typing import NamedTuple
 
 import msgspec
@@ -16,7 +17,9 @@ from drlctl.runtime.keys.identity import OwnKey, is_signed
 from drlctl.runtime.messages.common import AtLeastOne, Name, Version
 from drlctl.runtime.messages.edges import Address
 from drlctl.runtime.messages.releases import Digest
+from drlctl.runtime.storage.newer_data import check_format
 
+RELEASE_FORMAT = 1
 _PURPOSE = b"drlctl release\n"
 """Prefix of the signed data, so that a signature of something else is not valid for a release."""
 
@@ -63,6 +66,7 @@ class ReleasedMove(msgspec.Struct, frozen=True, kw_only=True):
 class Release(msgspec.Struct, frozen=True, kw_only=True):
     """The models, policies and settings that the nodes of a site run."""
 
+    format: int = RELEASE_FORMAT
     number: AtLeastOne
     models: tuple[ReleasedModel, ...]
     """Empty if the nodes have models of their own."""
@@ -132,10 +136,22 @@ def write_release(release: Release, key: OwnKey) -> bytes:
     )
 
 
-def read_release(data: bytes) -> Release:
-    """Decode the release in a file without checking its signature. Raises InvalidRelease."""
+def read_release(data: bytes, origin: object = "the release") -> Release:
+    """Decode the release in a file without checking its signature.
+
+    Raises InvalidRelease, and NewerFormat with the name `origin`.
+    """
+    with _blame_file():
+        text = msgspec.json.decode(data, type=_Signed).release
+    check_format(text, RELEASE_FORMAT, origin)
+    with _blame_file():
+        return msgspec.json.decode(text, type=Release)
+
+
+@contextmanager
+def _blame_file() -> Iterator[None]:
     try:
-        return msgspec.json.decode(msgspec.json.decode(data, type=_Signed).release, type=Release)
+        yield
     except (msgspec.MsgspecError, ValueError, RecursionError) as exc:
         raise InvalidRelease(f"the file is no release: {exc}") from exc
 

@@ -21,6 +21,7 @@ from typing import BinaryIO, Literal
 import msgspec
 
 from drlctl.runtime.errors import DrlctlError, InvalidConfig, InvalidInput
+from drlctl.runtime.storage.newer_data import check_format
 from drlctl.runtime.storage.text import report_skipped
 
 _NOT_SUPPORTED = frozenset(
@@ -270,6 +271,13 @@ def read_with_spare[T](
     if copies:  # all are damaged, so this raises the error of the first
         return read_json(copies[0], kind, what, error=error, fix=fix)
     return None
+
+
+def check_format_with_spare(path: Path, supported: int) -> None:
+    """Raise NewerFormat if a file or its second copy has a later format than `supported`."""
+    for each in (path, get_spare_path(path)):
+        with contextlib.suppress(OSError):
+            check_format(each.read_bytes(), supported, each)
 
 
 def get_cache_dir() -> Path:

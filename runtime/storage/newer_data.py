@@ -9,10 +9,30 @@ from collections.abc import Collection
 
 import msgspec
 
+from drlctl.runtime.errors import NewerFormat
+
 UPGRADE = "upgrade drlctl"
 """The beginning of every error about versions of drlctl."""
 _UNKNOWN = object()
 """Stands for the decoded value of a field that this version does not have."""
+
+
+class _Format(msgspec.Struct):
+    format: int = 1
+    """Files from before 0.5.0 lack it."""
+
+
+def check_format(content: bytes | msgspec.Raw, supported: int, origin: object) -> None:
+    """Raise NewerFormat if the field `format` of this JSON is above `supported`.
+
+    Nothing else is decoded, because a later format may change it all. Damage is left to the reader.
+    """
+    try:
+        found = msgspec.json.decode(content, type=_Format).format
+    except msgspec.MsgspecError, ValueError, RecursionError:
+        return
+    if found > supported:
+        raise NewerFormat(describe_newer_file(origin, f"format {found} against {supported}"))
 
 
 def has_unknown_name(error: Exception) -> bool:

@@ -17,8 +17,13 @@ from PIL import Image
 from drlctl.agents.learned.bundle import save_bundle
 from drlctl.agents.learned.policy import BundlePolicy
 from drlctl.envs.scenario import encode_scenario
+from drlctl.operate.founding import issue_token, prepare_node, prepare_site
+from drlctl.releases.publishing import publish
+from drlctl.runtime.core.device.ledger import Ledger, save_ledger
+from drlctl.runtime.inference.audit_log import AuditLog
 from drlctl.runtime.inference.engine import Engine
-from drlctl.runtime.messages import WIRE_VERSION, Work
+from drlctl.runtime.keys.identity import OwnKey
+from drlctl.runtime.messages import WIRE_VERSION, Place, Work
 from drlctl.runtime.models.added.spec import add_spec
 from drlctl.runtime.models.build import build_spec
 from drlctl.runtime.models.spec.options import ModelOptions
@@ -30,6 +35,8 @@ from drlctl.runtime.transport.codecs import CODECS
 from drlctl.runtime.transport.codecs.payload import pack
 from drlctl.runtime.transport.compatibility import NOTICE
 from drlctl.runtime.transport.frames import from_frames, seal, to_frames
+from drlctl.site.machine import NodeOptions
+from drlctl.site.members import edit_members
 from drlctl.site.site_config import apply_settings, parse_site_config, read_limits
 from tests.kept.contents import (
     PRESENT,
@@ -154,6 +161,33 @@ def keep_settings(folder: Path) -> None:
     write_json(folder / "settings.json", KeptSettings(stored, complete, limits))
 
 
+def keep_site(folder: Path, scratch: Path) -> None:
+    """A site that serves the kept model. No secret key is kept."""
+    site = scratch / "site"
+    prepare_site(site, "tcp://127.0.0.1:7003", "127.0.0.1:8080", ["controller.example"])
+    publish(site, [folder / "model"], settings=SETTINGS)
+    issue_token(site, "device", 3600.0, 2)
+    with edit_members(site) as members:
+        members.add("gone", OwnKey(bytes(32)).public, "device")
+        members.remove("gone")
+        members.add("ada", OwnKey(bytes(range(32))).public, "trainer")
+        edge = members.add("rack", OwnKey(bytes(range(1, 33))).public, "edge")
+        edge.place = Place(hosts=("rack.example",), port=7002)
+    options = NodeOptions(http="127.0.0.1:8000", data={"net": "/data"}, train_on="cpu:1")
+    prepare_node(site, "door", "device", options)
+
+    ledger = Ledger(audits={"0" * 16: {"int8": AuditLog([1.0, 0.0], [0.25], 0.5, 30.0)}})
+    ledger.advance(read_limits(apply_settings("", SETTINGS)).goals, 0.0)
+    ledger.follow_slo(0.4)
+    ledger.charge_traffic(5e6)
+    save_ledger(site / "node/ledger.json", msgspec.to_builtins(ledger))
+
+    (folder / "site/releases").mkdir(parents=True)
+    shutil.copy(site / "releases/1.json", folder / "site/releases")
+    for name in ("members.json", "node/machine.json", "node/ledger.json"):
+        shutil.copy(site / name, folder / "site")
+
+
 def drop_nulls(value: object) -> Any:
     """TOML has no null, and leaves such keys out."""
     if isinstance(value, dict):
@@ -176,6 +210,7 @@ def main() -> None:
         keep_model(folder, Path(scratch))
         keep_bundle(folder)
         keep_settings(folder)
+        keep_site(folder, Path(scratch))
         if PRESENT.exists():
             shutil.rmtree(PRESENT)
         shutil.copytree(folder, PRESENT)

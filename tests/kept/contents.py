@@ -5,6 +5,8 @@ model/            a model folder; answers.json has an input and its outputs
 bundle/           a bundle; decisions.json has observations and its decisions
 profile.json      a profile; profile-values.json has the values that it had
 settings.json     a site's configuration, and the limits that its nodes got; from 0.3.0 on
+site/             a site's members and first release, and a device's machine file and ledger; from
+                  0.3.0 on
 """
 
 from __future__ import annotations

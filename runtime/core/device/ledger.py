@@ -18,9 +18,16 @@ from drlctl.runtime.core import accounts
 from drlctl.runtime.errors import InvalidInput
 from drlctl.runtime.inference.audit_log import AuditLog
 from drlctl.runtime.messages.goals import DeviceGoals
-from drlctl.runtime.storage.files import encode_json, read_with_spare, write_with_spare
+from drlctl.runtime.storage.files import (
+    check_format_with_spare,
+    encode_json,
+    read_with_spare,
+    write_with_spare,
+)
 
 log = logging.getLogger(__name__)
+
+LEDGER_FORMAT = 1
 
 
 @dataclass
@@ -36,6 +43,7 @@ class Ledger:
     """Results of the audits, by model version and by lossy choice."""
     slo_s: float | None = None
     """The SLO for which `balance` counts requests; None if it is unknown."""
+    format: int = LEDGER_FORMAT
 
     def __post_init__(self) -> None:
         self.has_news = False
@@ -96,8 +104,10 @@ class Ledger:
 def load_ledger(path: Path) -> Ledger:
     """Load the ledger of the last run.
 
-    If both of its copies are missing or damaged, it begins anew.
+    If both of its copies are missing or damaged, it begins anew. Raises NewerFormat, so that a
+    downgraded device does not spend its budgets again.
     """
+    check_format_with_spare(path, LEDGER_FORMAT)
     try:
         ledger = read_with_spare(path, Ledger, "a ledger", InvalidInput, "") or Ledger()
         if not accounts.is_sound(ledger.balance) or ledger.balance.period_s <= 0:
