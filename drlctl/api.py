@@ -25,20 +25,17 @@ from drlctl.envs.make import AnyProfile, AnyScenario, resolve
 from drlctl.envs.objective import OwnPrice
 from drlctl.envs.scenario import Scenario, load_scenario
 from drlctl.envs.simulation.event_driven.system import EventSystem
+from drlctl.experiments.compare.comparison import Comparison, Contenders, RunTarget, load_bundles
+from drlctl.experiments.compare.contenders import check_bundles, make_policies
 from drlctl.experiments.compare.make_records import Annotator, RecordSources
+from drlctl.experiments.compare.matchup import summarise_run
 from drlctl.experiments.compare.own_price import CheckedPrice
 from drlctl.experiments.compare.policies import LEARNED
-from drlctl.experiments.compare.report.comparison import summarise_run
 from drlctl.experiments.compare.report.simulated import SPLIT
 from drlctl.experiments.compare.report.summary import Summary
 from drlctl.experiments.compare.report.sweep import read_sweep
-from drlctl.experiments.compare.simulation import (
-    SimulatedPart,
-    check_bundles,
-    evaluate_simulated,
-    make_part_policies,
-)
-from drlctl.experiments.compare.sweep import evaluate_sweep
+from drlctl.experiments.compare.simulation import SimulatorRunner
+from drlctl.experiments.compare.sweep import run_sweep, vary_scenario
 from drlctl.experiments.results.records import Record
 from drlctl.experiments.results.runs import open_run
 from drlctl.experiments.studies.fit.run import FitRun
@@ -245,17 +242,9 @@ def evaluate(
         >>> summary.policies["greedy"].cost_mean < summary.policies["device-only"].cost_mean
         True
     """
-    _, summary = evaluate_simulated(
-        *load_pair(scenario, profile, model),
-        names=policies,
-        own=_list_trainings(own),
-        bundles=list(map(Path, _as_list(bundle))),
-        reference=reference,
-        own_price=None if own_price is None else CheckedPrice(own_price),
-        num_episodes=episodes,
-        root=Path(out),
-        progress=ignore_progress,
-    )
+    contenders = _make_contenders(policies, own, bundle, reference, own_price)
+    comparison = Comparison(*load_pair(scenario, profile, model), contenders)
+    _, summary = SimulatorRunner(episodes).run(comparison, RunTarget(Path(out)))
     return summary
 
 
@@ -304,20 +293,14 @@ def sweep(
         >>> list(summaries)
         ['5', '10']
     """
-    folder = evaluate_sweep(
+    contenders = _make_contenders(policies, own, bundle, reference, own_price)
+    swept = vary_scenario(
         _as_scenario(scenario),
         key,
         [_format_setting(value) for value in values],
-        lambda swept: load_pair(swept, profile, model),
-        names=policies,
-        own=_list_trainings(own),
-        bundles=list(map(Path, _as_list(bundle))),
-        reference=reference,
-        own_price=None if own_price is None else CheckedPrice(own_price),
-        num_episodes=episodes,
-        root=Path(out),
-        progress=ignore_progress,
+        lambda varied: load_pair(varied, profile, model),
     )
+    folder = run_sweep(swept, contenders, SimulatorRunner(episodes), RunTarget(Path(out)))
     write_report(folder, html=is_installed("report"))
     _, summaries = read_sweep(folder)
     return summaries
@@ -353,23 +336,17 @@ def simulate(
     """
     chosen, measured = resolve(scenario, profile)
     if isinstance(policy, str):
-        name = policy
+        contenders = Contenders([policy])
     elif isinstance(policy, Path):
-        name = LEARNED
+        contenders = Contenders([LEARNED], load_bundles([policy]))
     else:
-        name = "own"
+        contenders = Contenders(["own"], own={"own": [policy]})
 
-    part = SimulatedPart(
-        scenario=chosen,
-        profile=measured,
-        names=(name,),
-        bundles={str(policy): load_bundle(policy)} if isinstance(policy, Path) else {},
-        own={name: [policy]} if callable(policy) else {},
-        seeds=range(seed, seed + 1),
-    )
-    check_bundles(part)
+    comparison = Comparison(chosen, measured, contenders)
+    check_bundles(comparison)
     cost_model = build_cost_model(measured, chosen)
-    (built_policy,) = make_part_policies(part, cost_model)[name]
+    policies = make_policies(comparison, cost_model, seeds=range(seed, seed + 1))
+    (built_policy,) = policies[contenders.names[0]]
 
     episode = run_episode(
         EventSystem(chosen, measured, split=SPLIT),
@@ -470,11 +447,17 @@ def _format_setting(value: float | str) -> str:
     return str(value).lower() if isinstance(value, bool) else str(value)
 
 
-def _list_trainings(own: Mapping[str, Any] | None) -> dict[str, list[OwnPolicy]]:
-    """For each name, a list with one policy per training seed. Paths become strings."""
-    if not own:
-        return {}
-    return {
+def _make_contenders(
+    names: Sequence[str],
+    own: Mapping[str, Any] | None,
+    bundle: str | Path | Sequence[str | Path] | None,
+    reference: str | None,
+    own_price: OwnPrice | None,
+) -> Contenders:
+    """The policies for these arguments of `evaluate`. The paths of agents become strings."""
+    trainings = {
         name: [policy if callable(policy) else str(policy) for policy in _as_list(given)]
-        for name, given in own.items()
+        for name, given in (own or {}).items()
     }
+    price = None if own_price is None else CheckedPrice(own_price)
+    return Contenders(names, load_bundles(_as_list(bundle)), trainings, reference, own_price=price)

@@ -14,27 +14,23 @@ OUT/regret and OUT/bandits.
 from __future__ import annotations
 
 import argparse
-import sys
 from collections.abc import Callable, Sequence
 from pathlib import Path
 
-import msgspec
-
 from benchmarks.tables import Cell, Interval, Recorder, express_in_percent
 from drlctl.agents.heuristics.selection import Static
-from drlctl.agents.learned.bundle import load_bundle
 from drlctl.agents.tuning.held_out import HeldOut
 from drlctl.agents.tuning.queue_factors import add_queue_factors
 from drlctl.agents.tuning.rules import simulate_fixed_costs
 from drlctl.envs.make import resolve
+from drlctl.experiments.compare.comparison import Comparison, Contenders, RunTarget, load_bundles
 from drlctl.experiments.compare.evaluate import adapt_for_evaluation
-from drlctl.experiments.compare.policies import LEARNED, get_default_simulated_names
+from drlctl.experiments.compare.policies import get_default_simulated_names
 from drlctl.experiments.compare.report.simulated import FIRST_SEED, SPLIT, Simulated, simulate
 from drlctl.experiments.compare.report.summarise import summarise
 from drlctl.experiments.compare.report.summary import CLAIRVOYANT, PolicySummary, Summary
-from drlctl.experiments.compare.simulation import SimulatedPart, simulate_part
+from drlctl.experiments.compare.simulation import SimulatorRunner
 from drlctl.experiments.results.columns import Results
-from drlctl.experiments.results.runs import create_run
 from drlctl.experiments.studies.reports import write_report
 from drlctl.runtime.console.output import ProgressLine
 from drlctl.runtime.host.progress import Progress
@@ -62,48 +58,43 @@ def compare(
         "",
         progress,
     )
-    part = SimulatedPart(
-        scenario=adapt_for_evaluation(scenario),
-        profile=profile,
-        bundles={one.bundle: load_bundle(Path(one.bundle)) for one in trained},
-        names=(CLAIRVOYANT, *get_default_simulated_names(scenario)),
-        seeds=seeds,
-    )
-    found = simulate_part(part, progress)
-    found.results["best fixed in hindsight"] = best_in_hindsight(part, found)
-    bandits = simulate_part(
-        msgspec.structs.replace(part, bundles={}, names=(RULE, *BANDITS)), progress
-    )
+    names = (CLAIRVOYANT, *get_default_simulated_names(scenario))
+    contenders = Contenders(names, load_bundles(one.bundle for one in trained))
+    scenario = adapt_for_evaluation(scenario)
+    comparison = Comparison(scenario, profile, contenders)
+    runner = SimulatorRunner(len(seeds), first_seed=seeds[0])
+    found = runner.simulate(comparison, progress)
+    found.results["best fixed in hindsight"] = best_in_hindsight(comparison, seeds, found)
+    bandits = runner.simulate(Comparison(scenario, profile, Contenders((RULE, *BANDITS))), progress)
     return (
-        keep(part, found, RULE, out / "rule"),
-        keep(part, found, CLAIRVOYANT, out / "regret"),
-        keep(part, bandits, RULE, out / "bandits"),
+        keep(comparison, seeds, found, RULE, out / "rule"),
+        keep(comparison, seeds, found, CLAIRVOYANT, out / "regret"),
+        keep(comparison, seeds, bandits, RULE, out / "bandits"),
     )
 
 
-def keep(part: SimulatedPart, found: Simulated, reference: str, root: Path) -> Summary:
+def keep(
+    comparison: Comparison, seeds: range, found: Simulated, reference: str, root: Path
+) -> Summary:
     """Summarise a comparison in a new run folder."""
-    folder = create_run(
-        root,
-        part.scenario,
-        command=sys.argv,
-        seeds=part.seeds,
-        learned=LEARNED,
-        reference=reference,
+    folder = comparison.change_contenders(found.results, reference).create_run(
+        RunTarget(root), seeds
     )
-    summary = summarise(folder.load_info(), part.scenario, found.results, simulator=found.simulator)
+    summary = summarise(
+        folder.load_info(), comparison.scenario, found.results, simulator=found.simulator
+    )
     write_json(folder.summary, summary)
     write_report(folder, html=False)
     return summary
 
 
-def best_in_hindsight(part: SimulatedPart, others: Simulated) -> Results:
+def best_in_hindsight(comparison: Comparison, seeds: range, others: Simulated) -> Results:
     """The results of the fixed decision with the least expected cost on these very episodes.
 
     They come from the same simulator as those of the `others`.
     """
     held_out = HeldOut(
-        part.scenario, part.profile, None, len(part.seeds), split=SPLIT, first_seed=part.seeds[0]
+        comparison.scenario, comparison.profile, None, len(seeds), split=SPLIT, first_seed=seeds[0]
     )
     best = Static(
         "fixed",
@@ -111,7 +102,12 @@ def best_in_hindsight(part: SimulatedPart, others: Simulated) -> Results:
     )
     event_driven = others.simulator == "event-driven"
     return simulate(
-        part.scenario, part.profile, {"fixed": [best]}, part.seeds, best, event_driven=event_driven
+        comparison.scenario,
+        comparison.profile,
+        {"fixed": [best]},
+        seeds,
+        best,
+        event_driven=event_driven,
     ).results["fixed"]
 
 

@@ -13,9 +13,9 @@ from collections.abc import Mapping
 
 from benchmarks.tables import Cell, Interval, Recorder, express_in_percent
 from drlctl.envs.make import resolve
+from drlctl.experiments.compare.comparison import Comparison, Contenders
 from drlctl.experiments.compare.evaluate import adapt_for_evaluation
-from drlctl.experiments.compare.report.simulated import FIRST_SEED
-from drlctl.experiments.compare.simulation import SimulatedPart, simulate_part
+from drlctl.experiments.compare.simulation import SimulatorRunner
 from drlctl.experiments.results.columns import Results
 from drlctl.experiments.results.difference import compute_difference
 
@@ -35,13 +35,9 @@ POLICIES = (
 
 def simulate_policies(name: str, num_episodes: int) -> Mapping[str, Results]:
     scenario, profile = resolve(name, None)
-    part = SimulatedPart(
-        scenario=adapt_for_evaluation(scenario),
-        profile=profile,
-        names=(TUNED, UNTUNED, *POLICIES),
-        seeds=range(FIRST_SEED, FIRST_SEED + num_episodes),
-    )
-    return simulate_part(part).results
+    contenders = Contenders((TUNED, UNTUNED, *POLICIES))
+    comparison = Comparison(adapt_for_evaluation(scenario), profile, contenders)
+    return SimulatorRunner(num_episodes).simulate(comparison).results
 
 
 def compute_gap_percent(results: Mapping[str, Results], policy: str) -> Cell:

@@ -1,12 +1,6 @@
 """`drlctl evaluate`: compare policies.
 
-The command has three branches: in the simulator, on new local nodes, and on a site.
-
---site        in the simulator of a site, and on its machines unless --simulated is given too
-              (on_site.py)
-by default    live, on new nodes on this host (evaluation.py)
---simulated   in the simulator, for one scenario or several (simulation.py), or for several values
-              of a key (sweep.py)
+--simulated and --site choose among the runners of experiments/compare/comparison.py.
 """
 
 from __future__ import annotations
@@ -14,7 +8,7 @@ from __future__ import annotations
 import re
 from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated, Any, NamedTuple, NoReturn
+from typing import TYPE_CHECKING, Annotated, NoReturn
 
 import typer
 
@@ -40,14 +34,12 @@ from drlctl.commands.targets import prepare_targets
 from drlctl.runtime.console.output import ProgressLine, note, show
 
 if TYPE_CHECKING:
-    from drlctl.envs.scenario import Scenario
-    from drlctl.experiments.compare.own_price import CheckedPrice
+    from drlctl.envs.pairing import ProfiledScenario
+    from drlctl.experiments.compare.comparison import Contenders, RunTarget
     from drlctl.experiments.compare.report.summary import Summary
-    from drlctl.experiments.results.runs import RunFolder
-    from drlctl.workflows.site.on_site import SiteComparison
+    from drlctl.experiments.compare.simulation import SimulatorRunner
+    from drlctl.workflows.site.measured_site import MeasuredSite
 
-NUM_EPISODES = 200
-NUM_SITE_EPISODES = 60
 LIVE_KEYS = (
     "evaluation.",
     "objective.",
@@ -56,36 +48,6 @@ LIVE_KEYS = (
     "workload.burst_rate_per_s",
 )
 """Beginnings of the only keys that --set may change when the policies run on a site's machines."""
-
-
-class _Options(NamedTuple):
-    """The options that the three branches use. Their help is in `command`."""
-
-    model: str
-    settings: list[str] | None
-    profile: Path | None
-    bundles: list[Path]
-    simulated: bool
-    episodes: int | None
-    ray: str
-    policies: list[str]
-    """The names of the policies."""
-    own: dict[str, list[str]]
-    """The training seeds of each policy that is given as NAME=A,B,C."""
-    reference: str | None
-    own_price: CheckedPrice | None
-    sweep: str
-    seeds: str
-    requests: int | None
-    out: Path
-    name: str | None
-    wide: bool
-    as_json: bool
-
-    @property
-    def first_bundle(self) -> Path | None:
-        """The first --bundle; None if there is none."""
-        return self.bundles[0] if self.bundles else None
 
 
 def command(
@@ -140,7 +102,7 @@ def command(
             min=2,
             help=(
                 "With --simulated or --site: number of simulated episodes [default:"
-                f" {NUM_EPISODES}, fewer for a site or a fleet]."
+                " 200, fewer for a site or a fleet]."
             ),
         ),
     ] = None,
@@ -241,50 +203,63 @@ def command(
     bundles = bundle or []
     names, own = _split_trainings(policy or [])
     scenarios = given.scenarios or [_find_scenario(bundles)]
-    options = _Options(
-        model=model,
-        settings=settings,
-        profile=profile,
-        bundles=bundles,
-        simulated=simulated,
-        episodes=episodes,
-        ray=ray,
-        policies=names,
-        own=own,
-        reference=reference,
-        own_price=_load_price(price, site=site),
-        sweep=sweep,
-        seeds=seeds,
-        requests=requests,
-        out=out,
-        name=name,
-        wide=wide,
-        as_json=as_json,
-    )
-    _check_options(options, len(scenarios), site=site)
+    used = {option for option, value in context.params.items() if value}
+    _check_options(used, len(scenarios), len(bundles), has_trainings=bool(own))
+    if site:
+        _check_site_options(used, settings, has_several=len(scenarios) > 1 or len(bundles) > 1)
 
     from drlctl.envs.scenario import load_scenario
-    from drlctl.experiments.compare.evaluation import override_evaluation
-    from drlctl.experiments.compare.policies import read_bundled_model
+    from drlctl.experiments.compare.comparison import Contenders, RunTarget, load_bundles
+    from drlctl.experiments.compare.evaluate import override_evaluation
+    from drlctl.experiments.compare.local_nodes import plan_live
+    from drlctl.experiments.compare.own_price import CheckedPrice
+    from drlctl.experiments.compare.simulation import SimulatorRunner
+    from drlctl.experiments.compare.sweep import parse_sweep, run_sweep, vary_scenario
+    from drlctl.experiments.profiles.profiling import ensure_pair
     from drlctl.runtime.host.extras import require
 
     if ray:
         require("ray")
-    if not model:
-        options = options._replace(model=read_bundled_model(options.first_bundle))
+    own_price = CheckedPrice(price) if price else None
+    contenders = Contenders(names, load_bundles(bundles), own, reference, own_price=own_price)
+    if bundles and not model:
+        model = contenders.bundles[bundles[0]].manifest.cost_model.model
+    simulator = SimulatorRunner(episodes, ray)
+    target = RunTarget(out, name)
 
     # `_compare_on_site` and `_compare_live` end the command.
     if site:
-        _compare_on_site(given.scenario, options)
+        from drlctl.workflows.site.on_site import choose_episodes
+
+        measured = measure_site(
+            given.scenario, model, settings, only_connected=not simulated, own_policies=names
+        )
+        _compare_on_site(
+            choose_episodes(measured, parse_seeds(seeds), requests),
+            contenders,
+            simulator,
+            target,
+            is_live=not simulated,
+            num_requests=requests,
+            wide=wide,
+            as_json=as_json,
+        )
+
     chosen = [load_scenario(each, settings=settings) for each in scenarios]
     if not simulated:
-        _compare_live(chosen[0], options)
+        pair = plan_live(chosen[0], model, profile, seeds=parse_seeds(seeds), num_requests=requests)
+        _compare_live(pair, contenders, target, wide=wide, as_json=as_json)
 
     chosen = [override_evaluation(each, (), requests) for each in chosen]
+    make_pair = partial(ensure_pair, model=model, path=profile)
     if sweep:
-        _run_sweep(chosen, options)
+        swept = vary_scenario(chosen[0], *parse_sweep(sweep), make_pair)
+        with ProgressLine() as progress:
+            folder = run_sweep(swept, contenders, simulator, target, progress)
+        show_run(folder, wide=wide, as_json=as_json)
     else:
-        _compare_simulated(chosen, options)
+        pairs = list(map(make_pair, chosen))
+        _compare_simulated(pairs, contenders, simulator, target, wide=wide, as_json=as_json)
 
 
 def _show_again(run: Path, given: set[str], *, wide: bool, as_json: bool) -> None:
@@ -296,204 +271,136 @@ def _show_again(run: Path, given: set[str], *, wide: bool, as_json: bool) -> Non
     show_run(open_run(run), wide=wide, as_json=as_json)
 
 
-def _load_price(target: str, *, site: bool) -> CheckedPrice | None:
-    """The function that --price names, if any."""
-    if not target:
-        return None
-    if site:
-        raise typer.BadParameter(
-            "a site is judged by its own objective; leave out --site", param_hint="--price"
-        )
-    from drlctl.experiments.compare.own_price import CheckedPrice
+def _check_options(
+    used: set[str], num_scenarios: int, num_bundles: int, *, has_trainings: bool
+) -> None:
+    """Raise a usage error unless the `used` parameters fit the runner that they choose.
 
-    return CheckedPrice(target)
-
-
-def _check_options(options: _Options, num_scenarios: int, *, site: bool) -> None:
-    """Raise a usage error for options that do not fit the chosen branch."""
-    if options.simulated and options.seeds:
+    `has_trainings` says whether a policy is given as NAME=A,B,C.
+    """
+    is_simulated, is_site = "simulated" in used, "site" in used
+    if is_simulated and "seeds" in used:
         raise typer.BadParameter(
             "--simulated draws its own seeds; give --episodes", param_hint="--seeds"
         )
-    if not (options.simulated or site) and (options.episodes or options.ray):
+    if not (is_simulated or is_site) and used & {"episodes", "ray"}:
         raise typer.BadParameter(
             "--episodes and --ray need --simulated or --site; a live evaluation has one episode"
             " for each of --seeds"
         )
-    if (options.sweep or options.own) and (site or not options.simulated):
+    if ("sweep" in used or has_trainings) and (is_site or not is_simulated):
         raise typer.BadParameter("--sweep and --policy NAME=A,B,C need --simulated, without --site")
-
-    has_several = num_scenarios > 1 or len(options.bundles) > 1
-    if site:
-        _check_site_options(options, has_several=has_several)
-    if has_several and not options.simulated:
+    if "sweep" in used and num_scenarios > 1:
+        raise typer.BadParameter(
+            f"it takes one scenario, got {num_scenarios}", param_hint="--sweep"
+        )
+    if not (is_simulated or is_site) and max(num_scenarios, num_bundles) > 1:
         raise typer.BadParameter(
             "a live evaluation has one scenario and at most one bundle; add --simulated to compare"
             " several"
         )
 
 
-def _check_site_options(options: _Options, *, has_several: bool) -> None:
-    """Raise a usage error for options that do not fit --site.
+def _check_site_options(used: set[str], settings: list[str], *, has_several: bool) -> None:
+    """Raise a usage error for `used` parameters and settings that do not fit --site.
 
     `has_several` says whether more than one folder or bundle is given.
     """
-    if options.profile or has_several:
+    if "price" in used:
+        raise typer.BadParameter(
+            "a site is judged by its own objective; leave out --site", param_hint="--price"
+        )
+    if "profile" in used or has_several:
         raise typer.BadParameter(
             "it takes one site's folder and one bundle at most, and no --profile",
             param_hint="--site",
         )
 
-    may_run_live = all(setting.startswith(LIVE_KEYS) for setting in options.settings or ())
-    if not options.simulated and not may_run_live:
+    may_run_live = all(setting.startswith(LIVE_KEYS) for setting in settings)
+    if "simulated" not in used and not may_run_live:
         raise typer.BadParameter(
             f"on a site's machines it changes only {', '.join(LIVE_KEYS)}; add --simulated",
             param_hint="--set",
         )
 
 
-def _compare_on_site(site_folder: str, options: _Options) -> NoReturn:
-    """Compare the policies in the simulator of a site, and without --simulated on its machines.
+def _compare_on_site(
+    site: MeasuredSite,
+    contenders: Contenders,
+    simulator: SimulatorRunner,
+    out: RunTarget,
+    *,
+    is_live: bool,
+    num_requests: int | None,
+    wide: bool,
+    as_json: bool,
+) -> NoReturn:
+    """Compare the policies in the simulator of a site, and if `is_live` on its machines.
 
     Exits with code 1 if an episode has failed, or the simulation does not reproduce the recording.
     """
-    from drlctl.experiments.compare.evaluation import override_evaluation
     from drlctl.runtime.profiling.reproduction import forbids_verdict
-    from drlctl.workflows.site.on_site import (
-        choose_seeds,
-        evaluate_site,
-        plan_comparison,
-        simulate_site,
-    )
-
-    site = measure_site(
-        site_folder,
-        options.model,
-        options.settings,
-        only_connected=not options.simulated,
-        own_policies=options.policies,
-    )
-    seeds = parse_seeds(options.seeds) or choose_seeds(site)
-    num_requests = options.requests or site.scenario_for_verdicts.evaluation.num_requests
-    scenario = override_evaluation(site.pair.scenario, seeds, num_requests)
-    site = site._replace(pair=site.pair._replace(scenario=scenario))
+    from drlctl.workflows.site.on_site import plan_comparison
+    from drlctl.workflows.site.site_tau import compare_taus
 
     with ProgressLine() as progress:
-        plan = plan_comparison(
-            site, options.first_bundle, options.policies, options.reference, progress
-        )
-        num_episodes = options.episodes or scenario.scale_episodes(NUM_SITE_EPISODES)
-        evaluate_on_machines = partial(evaluate_site, num_requests=options.requests)
-        run = simulate_site if options.simulated else evaluate_on_machines
-        folder, summary = run(
-            plan,
-            num_episodes,
-            root=options.out,
-            name=options.name,
-            ray=options.ray,
-            progress=progress,
-        )
+        comparison, runner = plan_comparison(site, contenders, simulator, progress)
+        if is_live:
+            folder, summary = runner.run(comparison, out, progress, num_requests)
+        else:
+            folder, summary = runner.run_simulated(comparison, out, progress)
+    show_run(folder, wide=wide, as_json=as_json)
 
-    show_run(folder, wide=options.wide, as_json=options.as_json)
-    _show_taus(plan, folder, options)
+    with ProgressLine() as progress:
+        taus = compare_taus(comparison, runner, folder, progress)
+    if taus is not None:
+        note("beside the site's last training job, the policy's taus against the rules for tau:")
+        show_run(taus, wide=wide, as_json=as_json, quiet=as_json)
     raise typer.Exit(1 if summary.failures or forbids_verdict(summary.reproduction) else 0)
 
 
-def _compare_live(scenario: Scenario, options: _Options) -> NoReturn:
+def _compare_live(
+    pair: ProfiledScenario, contenders: Contenders, out: RunTarget, *, wide: bool, as_json: bool
+) -> NoReturn:
     """Compare the policies on new nodes on this host.
 
     Exits with code 1 if an episode has failed.
     """
-    from drlctl.experiments.compare.evaluation import evaluate_live, plan_live
+    from drlctl.experiments.compare.comparison import Comparison
+    from drlctl.experiments.compare.local_nodes import LocalRunner
     from drlctl.operate.local_site import launch_live_site
 
-    pair = plan_live(
-        scenario,
-        options.model,
-        options.profile,
-        seeds=parse_seeds(options.seeds),
-        num_requests=options.requests,
-    )
+    comparison = Comparison(*pair, contenders)
     with ProgressLine() as progress:
-        folder, summary = evaluate_live(
-            *pair,
-            bundle=options.first_bundle,
-            launch_site=launch_live_site,
-            names=options.policies,
-            reference=options.reference,
-            own_price=options.own_price,
-            root=options.out,
-            name=options.name,
-            progress=progress,
-        )
-
-    show_run(folder, wide=options.wide, as_json=options.as_json)
+        folder, summary = LocalRunner(launch_live_site).run(comparison, out, progress)
+    show_run(folder, wide=wide, as_json=as_json)
     raise typer.Exit(1 if summary.failures else 0)
 
 
-def _run_sweep(scenarios: list[Scenario], options: _Options) -> None:
-    """Run and show a simulated comparison at each value of the key that --sweep names."""
-    from drlctl.experiments.compare.sweep import evaluate_sweep, parse_sweep
-    from drlctl.experiments.profiles.profiling import ensure_pair
-
-    scenario, *others = scenarios
-    if others:
-        raise typer.BadParameter(
-            f"it takes one scenario, got {len(scenarios)}", param_hint="--sweep"
-        )
-
-    make_pair = partial(ensure_pair, model=options.model, path=options.profile)
-    num_episodes = options.episodes or scenario.scale_episodes(NUM_EPISODES)
-    with ProgressLine() as progress:
-        folder = evaluate_sweep(
-            scenario,
-            *parse_sweep(options.sweep),
-            make_pair,
-            num_episodes=num_episodes,
-            root=options.out,
-            name=options.name,
-            progress=progress,
-            **_get_simulation_arguments(options),
-        )
-    show_run(folder, wide=options.wide, as_json=options.as_json)
-
-
-def _compare_simulated(scenarios: list[Scenario], options: _Options) -> None:
+def _compare_simulated(
+    pairs: list[ProfiledScenario],
+    contenders: Contenders,
+    runner: SimulatorRunner,
+    out: RunTarget,
+    *,
+    wide: bool,
+    as_json: bool,
+) -> None:
     """Run and show a simulated comparison for each scenario."""
-    from drlctl.experiments.compare.simulation import evaluate_simulated
-    from drlctl.experiments.profiles.profiling import ensure_pair
+    from drlctl.experiments.compare.comparison import Comparison, RunTarget
 
-    pairs = [ensure_pair(each, options.model, options.profile) for each in scenarios]
     shared = None  # the folder that holds the runs of several scenarios
-    if options.name is not None and len(pairs) > 1:
-        shared = options.out / options.name
+    if out.name is not None and len(pairs) > 1:
+        shared = out.root / out.name
+        out = RunTarget(shared)
 
     summaries = []
     for pair in pairs:
         with ProgressLine() as progress:
-            folder, summary = evaluate_simulated(
-                *pair,
-                num_episodes=options.episodes or pair.scenario.scale_episodes(NUM_EPISODES),
-                root=shared or options.out,
-                name=None if shared else options.name,
-                progress=progress,
-                **_get_simulation_arguments(options),
-            )
-        show_run(folder, wide=options.wide, as_json=options.as_json, quiet=options.as_json)
+            folder, summary = runner.run(Comparison(*pair, contenders), out, progress)
+        show_run(folder, wide=wide, as_json=as_json, quiet=as_json)
         summaries.append(summary)
-    _show_simulated(summaries, shared, wide=options.wide, as_json=options.as_json)
-
-
-def _get_simulation_arguments(options: _Options) -> dict[str, Any]:
-    """The keyword arguments that `evaluate_sweep` and `evaluate_simulated` get alike."""
-    return {
-        "bundles": options.bundles,
-        "names": options.policies,
-        "own": options.own,
-        "reference": options.reference,
-        "own_price": options.own_price,
-        "ray": options.ray,
-    }
+    _show_simulated(summaries, shared, wide=wide, as_json=as_json)
 
 
 def _split_trainings(policies: list[str]) -> tuple[list[str], dict[str, list[str]]]:
@@ -523,17 +430,6 @@ def _show_simulated(
     if shared is not None:
         write_tables(report, shared)
     show(summaries, report, wide=wide, as_json=as_json)
-
-
-def _show_taus(plan: SiteComparison, run: RunFolder, options: _Options) -> None:
-    """If the site's policy decides tau, compare it with the rules for tau and show the result."""
-    from drlctl.workflows.site.site_tau import compare_taus
-
-    with ProgressLine() as progress:
-        folder = compare_taus(plan, options.episodes or NUM_EPISODES, run, options.ray, progress)
-    if folder is not None:
-        note("beside the site's last training job, the policy's taus against the rules for tau:")
-        show_run(folder, wide=options.wide, as_json=options.as_json, quiet=options.as_json)
 
 
 def _find_scenario(bundles: list[Path]) -> str:

@@ -19,7 +19,6 @@ from pathlib import Path
 import msgspec
 from msgspec.structs import replace
 
-from drlctl.agents.learned.bundle import load_bundle
 from drlctl.agents.training.folder import CURVE_NAME, read_curve
 from drlctl.agents.tuning.queue_factors import add_queue_factors
 from drlctl.envs.cost.ranges import compute_median_rate
@@ -30,16 +29,17 @@ from drlctl.envs.simulation.supported import (
     list_unmodelled,
 )
 from drlctl.envs.stress_episode import write_stress_episode
+from drlctl.experiments.compare.comparison import Comparison, Contenders, load_bundles
 from drlctl.experiments.compare.evaluate import adapt_for_evaluation
-from drlctl.experiments.compare.matchup import open_live_matchup
+from drlctl.experiments.compare.local_nodes import LocalRunner
+from drlctl.experiments.compare.matchup import compare
 from drlctl.experiments.compare.policies import LEARNED
-from drlctl.experiments.compare.report.comparison import compare
 from drlctl.experiments.compare.report.episodes import write_episodes
 from drlctl.experiments.compare.report.simulated import FIRST_SEED, choose_simulator
 from drlctl.experiments.compare.report.summarise import summarise
 from drlctl.experiments.compare.report.summary import Summary, select_heuristics
 from drlctl.experiments.compare.rivals import list_rivals
-from drlctl.experiments.compare.simulation import SimulatedPart, simulate_part
+from drlctl.experiments.compare.simulation import SimulatorRunner
 from drlctl.experiments.profiles.profiling import ensure_pair
 from drlctl.experiments.results.runs import RunFolder, create_run
 from drlctl.experiments.studies.reports import write_report
@@ -182,7 +182,8 @@ def run_demo(
             if quick
             else scenario.scale_episodes(NUM_EPISODES[choose_simulator(scenario, ())])
         )
-        seeds = range(FIRST_SEED, FIRST_SEED + num_episodes)
+        runner = SimulatorRunner(num_episodes)
+        seeds = runner.list_seeds(scenario)
         folder = create_run(root, scenario, seeds=seeds, learned=LEARNED, name=name)
         save_profile(profile, folder.profile)
         with steps.step("train", "train PPO from random weights in the simulator"):
@@ -195,14 +196,8 @@ def run_demo(
     with steps.step(
         "simulate", f"compare it with the baselines on {num_episodes} new simulated episodes"
     ):
-        part = SimulatedPart(
-            scenario=scenario,
-            profile=profile,
-            names=BASELINES,
-            bundles={str(bundle): load_bundle(bundle)},
-            seeds=seeds,
-        )
-        simulator, results = simulate_part(part, steps.report)
+        comparison = Comparison(scenario, profile, Contenders(BASELINES, load_bundles([bundle])))
+        simulator, results = runner.simulate(comparison, steps.report)
         summary = summarise(folder.load_info(), scenario, results, simulator=simulator)
         write_json(folder.summary, summary)
         write_episodes(folder.episodes, results, {LEARNED: [seed]})
@@ -212,7 +207,7 @@ def run_demo(
         "live",
         "serve live, with and without drlctl: calm, a load spike, a shrinking link, an outage",
     ):
-        live = _run_live(scenario, profile, bundle, baseline, folder=folder, progress=steps.report)
+        live = _run_live(comparison, baseline, folder, steps.report)
 
     with steps.step("report", "write the report"):
         write_report(folder, progress=steps.report)
@@ -291,18 +286,13 @@ def _train(
 
 
 def _run_live(
-    scenario: Scenario,
-    profile: Profile,
-    bundle: Path,
-    baseline: str,
-    *,
-    folder: RunFolder,
-    progress: Progress,
+    comparison: Comparison, baseline: str, folder: RunFolder, progress: Progress
 ) -> Summary:
     """Run the bundle, a baseline and the rivals through the stress episode, live and simulated.
 
     The live run is on a site that has released the bundle.
     """
+    scenario, profile = comparison.scenario, comparison.profile
     usual_bytes_per_s = compute_median_rate(scenario.topology.uplink, profile.uplink, "uplink")
     run = create_run(
         folder.path, scenario, seeds=[FIRST_SEED], learned=LEARNED, name=folder.live.name
@@ -311,13 +301,9 @@ def _run_live(
     max_repeats = min(MAX_REPEATS, scenario.evaluation.max_repeats)
     scenario = replace(scenario, evaluation=replace(scenario.evaluation, max_repeats=max_repeats))
     run.save_scenario(scenario)
-    names = [baseline, *list_rivals(scenario, profile)]
-    with open_live_matchup(
-        scenario,
-        profile,
-        names,
-        bundle,
-        scale_progress(progress, 0.0, 0.1),
-        launch_site=launch_live_site,
-    ) as matchup:
+
+    names = [baseline, *list_rivals(scenario, profile), LEARNED]
+    live = Comparison(scenario, profile, replace(comparison.contenders, names=names))
+    runner = LocalRunner(launch_live_site)
+    with runner.open_matchup(live, scale_progress(progress, 0.0, 0.1)) as matchup:
         return compare(matchup, run, scale_progress(progress, 0.1, 1.0))

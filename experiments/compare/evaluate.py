@@ -56,6 +56,18 @@ def adapt_for_evaluation(scenario: Scenario) -> Scenario:
     return replace(scenario, workload=workload)
 
 
+def override_evaluation(
+    scenario: Scenario, seeds: Sequence[int], num_requests: int | None
+) -> Scenario:
+    """The scenario evaluated on other seeds, or with another number of requests."""
+    evaluation = replace(
+        scenario.evaluation,
+        seeds=tuple(seeds) or scenario.evaluation.seeds,
+        num_requests=num_requests or scenario.evaluation.num_requests,
+    )
+    return replace(scenario, evaluation=evaluation)
+
+
 def schedule(names: Sequence[str], seeds: Sequence[int]) -> list[tuple[str, int]]:
     """Turns in order: (policy, seed).
 

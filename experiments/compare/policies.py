@@ -19,25 +19,21 @@ The five rules without a number are tuned in the simulator (agents/tuning/tau_ru
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
-from pathlib import Path
 
 from drlctl.agents.heuristics import HEURISTICS
 from drlctl.agents.heuristics.tau_rules import TauControl
-from drlctl.agents.learned.bundle import Bundle, load_bundle
+from drlctl.agents.learned.bundle import Bundle
 from drlctl.agents.policy import Policy
 from drlctl.agents.rollout import EvaluatedPolicy, OnDevice, WithTau
-from drlctl.agents.training.folder import BUNDLE_NAME, CURVE_NAME
 from drlctl.agents.tuning.rules import TUNED
 from drlctl.agents.tuning.tau_rules import TUNED_TAUS, TauTuner
 from drlctl.envs.job_config import make_decided_tau, make_fixed_tau
 from drlctl.envs.scenario import Scenario
-from drlctl.experiments.results.runs import RunFolder
 from drlctl.runtime.console.output import note
 from drlctl.runtime.errors import InvalidInput, describe_unknown_name
 from drlctl.runtime.host.progress import Progress, divide_progress, ignore_progress
 from drlctl.runtime.messages import TauSpec
 from drlctl.runtime.profiling.profile import Profile
-from drlctl.runtime.storage.files import write_atomically
 
 LEARNED = "learned"
 """Name of the bundle's policy."""
@@ -118,23 +114,6 @@ def strip_tau_rules(names: Sequence[str], scenario: Scenario, known: Sequence[st
                 rule_text = ""
             raise InvalidInput(describe_unknown_name("policy", name, known) + rule_text)
     return {name.partition(", ")[0] for name in names}
-
-
-def read_bundled_model(path: Path | None) -> str:
-    """The model that the bundle decides for; empty without a bundle. Raises InvalidBundle."""
-    if path is None:
-        return ""
-    return load_bundle(path).manifest.cost_model.model
-
-
-def copy_learning_curve(bundle: Path, folder: RunFolder) -> None:
-    """If the bundle is still in its training's folder, copy its curve into a run for the report.
-
-    Raises OSError.
-    """
-    curve = bundle.parent / CURVE_NAME
-    if bundle.name == BUNDLE_NAME and curve.exists():
-        write_atomically(folder.training / CURVE_NAME, curve.read_bytes())
 
 
 def make_learned_rule(bundle: Bundle, scenario: Scenario) -> TauSpec | None:

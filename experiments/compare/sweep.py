@@ -3,25 +3,33 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Callable, Mapping, Sequence
-from pathlib import Path
-from typing import Any
+from collections.abc import Callable, Sequence
+from typing import NamedTuple
 
-from drlctl.agents.own_policies import OwnPolicy, is_function, resolve_own
+from drlctl.agents.own_policies import is_function, resolve_own
 from drlctl.envs.cost.action_set import build_action_set_costs
 from drlctl.envs.pairing import ProfiledScenario
 from drlctl.envs.scenario import Scenario, override_settings
+from drlctl.experiments.compare.comparison import Comparison, Contenders, RunTarget
 from drlctl.experiments.compare.evaluate import adapt_for_evaluation
-from drlctl.experiments.compare.report.simulated import FIRST_SEED
 from drlctl.experiments.compare.report.sweep import SWEEP_NAME, Sweep
-from drlctl.experiments.compare.simulation import evaluate_simulated
+from drlctl.experiments.compare.simulation import SimulatorRunner
 from drlctl.experiments.results.runs import RunFolder, create_run
 from drlctl.runtime.errors import InvalidInput
-from drlctl.runtime.host.progress import Progress, divide_progress
+from drlctl.runtime.host.progress import Progress, divide_progress, ignore_progress
 from drlctl.runtime.storage.files import write_json
 
 _SEPARATOR = re.compile(r",(?![^\[{]*[\]}])")
 """A comma outside the brackets of a list or a table."""
+
+
+class SweptScenario(NamedTuple):
+    """A scenario, and its copies with other values of one key."""
+
+    scenario: Scenario
+    key: str
+    pairs: dict[str, ProfiledScenario]
+    """Value -> that copy with its profile."""
 
 
 def parse_sweep(text: str) -> tuple[str, list[str]]:
@@ -30,26 +38,16 @@ def parse_sweep(text: str) -> tuple[str, list[str]]:
     return key.strip(), [value.strip() for value in _SEPARATOR.split(values)]
 
 
-def evaluate_sweep(
+def vary_scenario(
     scenario: Scenario,
     key: str,
     values: Sequence[str],
     make_pair: Callable[[Scenario], ProfiledScenario],
-    *,
-    names: Sequence[str],
-    own: Mapping[str, Sequence[OwnPolicy]],
-    num_episodes: int,
-    root: Path,
-    name: str | None = None,
-    progress: Progress,
-    **options: Any,
-) -> RunFolder:
-    """Run `evaluate_simulated` for each value, in the subfolders of a new run.
+) -> SweptScenario:
+    """The scenario with each value of the key. `make_pair` finds the profile of a scenario.
 
-    `make_pair` finds the profile of a scenario.
-
-    Raises InvalidConfig for a key or a value, InvalidInput if the values give nothing to compare,
-    and what `evaluate_simulated` raises.
+    Raises InvalidConfig for a key or a value, and InvalidInput if the values give nothing to
+    compare.
     """
     if len(values) < 2 or "" in values:
         raise InvalidInput(
@@ -63,29 +61,35 @@ def evaluate_sweep(
             f"{key}={','.join(values)} evaluates the same scenario twice; give different values of"
             " a key that it uses"
         )
+    return SweptScenario(scenario, key, pairs)
+
+
+def run_sweep(
+    swept: SweptScenario,
+    contenders: Contenders,
+    runner: SimulatorRunner,
+    out: RunTarget,
+    progress: Progress = ignore_progress,
+) -> RunFolder:
+    """Compare the policies on the same seeds for each value, in the subfolders of a new run.
+
+    Raises InvalidInput if the values change the meaning of a function's actions, and what the
+    runner raises.
+    """
     targets = [
-        *(name.partition(", ")[0] for name in names if ":" in name),
-        *(each for trainings in own.values() for each in trainings),
+        *(name.partition(", ")[0] for name in contenders.names if ":" in name),
+        *(each for trainings in contenders.own.values() for each in trainings),
     ]
     if any(is_function(resolve_own(target)) for target in targets):
-        _check_same_actions(key, list(pairs.values()))
+        _check_same_actions(swept.key, list(swept.pairs.values()))
 
-    folder = create_run(
-        root, scenario, seeds=range(FIRST_SEED, FIRST_SEED + num_episodes), name=name
-    )
-    runs = {value: f"value-{number}" for number, value in enumerate(values, 1)}
-    for value, part in divide_progress(progress, values):
-        evaluate_simulated(
-            *pairs[value],
-            names=names,
-            own=own,
-            num_episodes=num_episodes,
-            root=folder.path,
-            name=runs[value],
-            progress=part,
-            **options,
-        )
-    write_json(folder.path / SWEEP_NAME, Sweep(key=key, runs=runs))
+    seeds = runner.list_seeds(swept.scenario)
+    runner = runner._replace(num_episodes=len(seeds))  # also if the number of devices varies
+    folder = create_run(out.root, swept.scenario, seeds=seeds, name=out.name)
+    runs = {value: f"value-{number}" for number, value in enumerate(swept.pairs, 1)}
+    for (value, pair), part in divide_progress(progress, swept.pairs.items()):
+        runner.run(Comparison(*pair, contenders), RunTarget(folder.path, runs[value]), part)
+    write_json(folder.path / SWEEP_NAME, Sweep(key=swept.key, runs=runs))
     return folder
 
 

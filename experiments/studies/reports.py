@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Any
 
-from drlctl.experiments.compare.report.comparison import summarise_run
+from drlctl.experiments.compare.matchup import summarise_run
 from drlctl.experiments.compare.report.report import make_run_report
 from drlctl.experiments.compare.report.sweep import SWEEP_NAME, make_sweep_report, read_sweep
 from drlctl.experiments.output.page import write_page

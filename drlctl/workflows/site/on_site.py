@@ -1,53 +1,47 @@
-"""`drlctl evaluate --site` as functions: compare a site's policy with the heuristics.
+"""The runner of a comparison on a site, as for `drlctl evaluate --site`.
 
-The comparison runs in the simulator, and on the site's machines.
-
-The command first fits a scenario and a profile to the site's recorded requests
-(training/measured_site.py), and checks them (training/site_check.py). Then:
+The command first fits a scenario and a profile to the site's recorded requests (measured_site.py),
+and checks them (site_check.py). Then:
 
 1. `plan_comparison` chooses the policies, and fits the bundle to the site.
-2. `simulate_site` compares all of them in that scenario. With --simulated, no live step follows.
-3. `evaluate_site` calls `simulate_site`, and then runs some of the policies on the site's devices,
-   among them the best heuristic.
+2. `SiteRunner.run_simulated` compares all of them in that scenario.
+3. Unless --simulated is given, `SiteRunner.run` then runs some of them on the site's devices, among
+   them the best heuristic.
 """
 
 from __future__ import annotations
 
 import time
 from collections.abc import Sequence
-from pathlib import Path
 from typing import NamedTuple
 
 from msgspec.structs import replace
 
 from drlctl.agents.heuristics import ONE_SERVER
 from drlctl.agents.heuristics.queue_price import QueuePrice
-from drlctl.agents.learned.bundle import load_bundle, save_bundle
+from drlctl.agents.learned.bundle import save_bundle
 from drlctl.agents.tuning.queue_factors import add_queue_factors
 from drlctl.envs.cost.model import build_cost_model
 from drlctl.envs.cost.owner_rules import build_owner_rules
 from drlctl.envs.pairing import ProfiledScenario
 from drlctl.envs.scenario import EvaluationConfig
 from drlctl.envs.simulation.event_driven.system import EventSystem
-from drlctl.experiments.compare.evaluate import adapt_for_evaluation
-from drlctl.experiments.compare.evaluation import count_live_requests, override_evaluation
-from drlctl.experiments.compare.matchup import find_heuristics, make_record_sources
+from drlctl.experiments.compare.comparison import Comparison, Contenders, RunTarget, load_bundles
+from drlctl.experiments.compare.contenders import find_heuristics, make_policies
+from drlctl.experiments.compare.evaluate import adapt_for_evaluation, override_evaluation
+from drlctl.experiments.compare.local_nodes import count_live_requests
+from drlctl.experiments.compare.matchup import Matchup, compare, make_record_sources, summarise_run
 from drlctl.experiments.compare.policies import (
     BY_DEFAULT,
     LEARNED,
     choose_reference,
 )
-from drlctl.experiments.compare.report.comparison import Matchup, compare, summarise_run
 from drlctl.experiments.compare.report.conclusions import ENOUGH_SEEDS
 from drlctl.experiments.compare.report.simulated import SPLIT
 from drlctl.experiments.compare.report.summary import CLAIRVOYANT, Summary, select_heuristics
 from drlctl.experiments.compare.rivals import list_rivals
-from drlctl.experiments.compare.simulation import (
-    SimulatedPart,
-    evaluate_simulated,
-    make_part_policies,
-)
-from drlctl.experiments.results.runs import RunFolder, create_run
+from drlctl.experiments.compare.simulation import SimulatorRunner
+from drlctl.experiments.results.runs import RunFolder
 from drlctl.runtime.errors import InvalidInput
 from drlctl.runtime.host.progress import Progress, scale_progress
 from drlctl.runtime.storage.files import write_json
@@ -56,49 +50,130 @@ from drlctl.workflows.site.measured_site import MeasuredSite, read_timelines
 from drlctl.workflows.site.recorded_scenario import keep_scenario
 from drlctl.workflows.site.site_check import find_code
 
+NUM_SITE_EPISODES = 60
+"""The default number of simulated episodes for one device."""
 
-class SiteComparison(NamedTuple):
-    """The policies that are compared for a site. `plan_comparison` makes it."""
+
+class SiteRunner(NamedTuple):
+    """Runs a comparison in the simulator of a site, and on its machines, which keep serving."""
 
     site: MeasuredSite
-    bundle: Path
-    """The folder of the bundle, fitted to the site's limits and speeds by `fit_bundle`."""
-    names: list[str]
-    """All policies, for the simulator."""
-    live_names: list[str]
-    """The policies that run live, beside the heuristic that is best in the simulator."""
-    reference: str
-    """The policy with which the others are compared in the report."""
-    subject: str
-    """The policy that is judged: the bundle, or the named policy that the site runs instead."""
+    simulator: SimulatorRunner
+    live_names: Sequence[str]
+    """The policies that run live, beside the reference and the simulator's best heuristic."""
+
+    def run_simulated(
+        self, comparison: Comparison, out: RunTarget, progress: Progress
+    ) -> tuple[RunFolder, Summary]:
+        """Compare the policies in the site's scenario, which is kept in the new run folder.
+
+        Raises what the simulator's runner raises.
+        """
+        scenario = adapt_for_evaluation(comparison.scenario)
+        num_episodes = self.simulator.num_episodes or scenario.scale_episodes(NUM_SITE_EPISODES)
+        simulator = self.simulator._replace(num_episodes=num_episodes)
+        folder, summary = simulator.run(comparison, out, progress)
+        keep_scenario(ProfiledScenario(scenario, comparison.profile), folder.path)
+        return folder, summary
+
+    def run(
+        self,
+        comparison: Comparison,
+        out: RunTarget,
+        progress: Progress,
+        num_requests: int | None = None,
+    ) -> tuple[RunFolder, Summary]:
+        """Compare the policies in the simulator, and then on the site's machines.
+
+        The simulated results go into the subfolder profiled/ of the new run. `num_requests` is the
+        number of each device's requests in a live episode; None gives those of about
+        LIVE_EPISODE_S. Raises what `compare` raises.
+        """
+        contenders = comparison.contenders
+        pair = _make_live_scenario(self.site, num_requests)
+        live = Comparison(*pair, contenders, comparison.notices)
+        # Raises for CLAIRVOYANT, which cannot run live.
+        reference = choose_reference(contenders.names, contenders.reference, ())
+        folder = live.create_run(out, pair.scenario.evaluation.seeds)
+        keep_scenario(pair, folder.path)
+
+        profiled = RunTarget(folder.path, folder.profiled.name)
+        _, simulated = self.run_simulated(comparison, profiled, scale_progress(progress, 0.0, 0.3))
+        cheapest_first = select_heuristics(simulated.policies, LEARNED)
+        subject = contenders.subject
+        best = next((name for name in cheapest_first if name != subject), subject)
+        live = live.change_contenders(sorted({*self.live_names, reference, best}), reference)
+        matchup = self._make_matchup(live, best, scale_progress(progress, 0.3, 0.35))
+
+        began_at_s = time.time()
+        compare(matchup, folder, scale_progress(progress, 0.35, 1.0))
+        timelines = read_timelines(self.site.folder)
+        num_of_applications = sum(
+            request.at_s > began_at_s for timeline in timelines for request in timeline.requests
+        )
+        notice = (
+            f"the live inputs were the model's examples, of {pair.profile.input_bytes / 1e3:,.1f}"
+            f" kB; applications sent {num_of_applications} requests meanwhile"
+        )
+        write_json(folder.info, replace(folder.load_info(), nodes=(*live.notices, notice)))
+        return folder, summarise_run(folder)
+
+    def _make_matchup(self, live: Comparison, best: str, progress: Progress) -> Matchup:
+        site = self.site
+        scenario, profile = pair = ProfiledScenario(live.scenario, live.profile)
+        all_decisions = build_cost_model(profile, scenario)
+        made = make_policies(live, all_decisions, progress)
+        policies = {name: each for name, (each,) in made.items() if name in live.contenders.names}
+        (bundle,) = live.contenders.bundles.values()
+        decisions = bundle.manifest.cost_model.decisions
+
+        def connect() -> SiteDevice:
+            first, *others = (
+                SiteDevice(site.folder, device.name, pair, site.model_dir, decisions, index=index)
+                for index, device in enumerate(site.devices)
+            )
+            first.other_devices = others
+            return first
+
+        return Matchup(
+            scenario=scenario,
+            policies=policies,
+            rules=build_owner_rules(scenario, profile),
+            make_system=connect,
+            simulated_policies=policies,
+            make_simulator=lambda: EventSystem(scenario, profile, split=SPLIT),
+            fallback=QueuePrice(all_decisions),
+            best_heuristic=best,
+            sources=make_record_sources(scenario, profile, all_decisions, site.model_dir),
+        )
 
 
-def choose_seeds(site: MeasuredSite) -> Sequence[int]:
-    """The seeds of the site's configuration.
+def choose_episodes(
+    site: MeasuredSite, seeds: Sequence[int], num_requests: int | None
+) -> MeasuredSite:
+    """The site with these live seeds and episodes of this length, or else its configuration's.
 
-    By default there are enough to tell a clear gain, because its episodes are short.
+    By default there are enough seeds to tell a clear gain, because its live episodes are short.
     """
-    seeds = site.pair.scenario.evaluation.seeds
-    if seeds != EvaluationConfig().seeds:
-        return seeds
-    return range(seeds[0], seeds[0] + ENOUGH_SEEDS)
+    configured = site.pair.scenario.evaluation.seeds
+    if not seeds and configured == EvaluationConfig().seeds:
+        seeds = range(configured[0], configured[0] + ENOUGH_SEEDS)
+    num_requests = num_requests or site.scenario_for_verdicts.evaluation.num_requests
+    scenario = override_evaluation(site.pair.scenario, seeds, num_requests)
+    return site._replace(pair=site.pair._replace(scenario=scenario))
 
 
 def plan_comparison(
-    site: MeasuredSite,
-    bundle: Path | None,
-    names: Sequence[str],
-    reference: str | None,
-    progress: Progress,
-) -> SiteComparison:
-    """Plan a comparison of the released policy, or of a bundle.
+    site: MeasuredSite, given: Contenders, simulator: SimulatorRunner, progress: Progress
+) -> tuple[Comparison, SiteRunner]:
+    """Plan a comparison of the released policy, or of the given bundle.
 
-    It meets the rivals, and `names` or else BY_DEFAULT.
+    It meets the rivals, and the given policies or else BY_DEFAULT. It is the default reference.
 
     Raises InvalidInput for a policy that is unknown or needs a cloud, and InvalidBundle.
     """
     scenario, profile = site.pair
-    if "cloud-only" in names and not profile.has_cloud:
+    if "cloud-only" in given.names and not profile.has_cloud:
         raise InvalidInput(
             "the policy cloud-only needs a cloud, and the site reaches none; leave it out"
         )
@@ -106,31 +181,28 @@ def plan_comparison(
     # The policy to be judged: the bundle's network, or the named policy that the site runs in its
     # place.
     subject = LEARNED
-    if bundle is None and site.policy.policy_spec:
-        subject = _find_policy_spec(site.policy.policy_spec, names)
-        site = site._replace(
-            notices=[
-                *site.notices,
-                f"the site runs {subject}; {LEARNED} is the network that it replaces",
-            ]
-        )
-    elif bundle is None and not site.policy.bundle.manifest.provenance.timesteps:
-        site = site._replace(
-            notices=[*site.notices, f"{LEARNED} is the pretrained policy, which the site runs"]
-        )
+    notices = list(site.notices)
+    if not given.bundles and site.policy.policy_spec:
+        subject = _find_policy_spec(site.policy.policy_spec, given.names)
+        notices.append(f"the site runs {subject}; {LEARNED} is the network that it replaces")
+    elif not given.bundles and not site.policy.bundle.manifest.provenance.timesteps:
+        notices.append(f"{LEARNED} is the pretrained policy, which the site runs")
 
     rivals = list_rivals(adapt_for_evaluation(scenario), profile, progress)
-    live_names = sorted({subject, *names, *rivals})
-    all_names = sorted({*live_names, *(names or BY_DEFAULT)})
-    find_heuristics(all_names, scenario, [LEARNED])  # only to raise for an unknown name
-    reference = choose_reference([*all_names, CLAIRVOYANT], reference, [subject])
-    fitted = site.fit_bundle(site.policy.bundle if bundle is None else load_bundle(bundle))
+    live_names = sorted({subject, *given.names, *rivals})
+    names = sorted({*live_names, *(given.names or BY_DEFAULT)})
+    fitted = site.fit_bundle(next(iter(given.bundles.values()), site.policy.bundle))
     save_bundle(fitted, site.scratch / "bundle")
-    if "queue-price-tuned" in all_names:
+    contenders = Contenders(names, load_bundles([site.scratch / "bundle"]), subject=subject)
+    find_heuristics(Comparison(scenario, profile, contenders))  # only to raise for an unknown name
+    reference = choose_reference([*names, CLAIRVOYANT], given.reference, [subject])
+
+    if "queue-price-tuned" in names:
         progress("tuning queue-price-tuned", 0.0)
-        tuned = add_queue_factors(scenario, profile, fitted.manifest.cost_model.decisions)
-        site = site._replace(pair=ProfiledScenario(tuned, profile))
-    return SiteComparison(site, site.scratch / "bundle", all_names, live_names, reference, subject)
+        scenario = add_queue_factors(scenario, profile, fitted.manifest.cost_model.decisions)
+        site = site._replace(pair=ProfiledScenario(scenario, profile))
+    comparison = Comparison(scenario, profile, replace(contenders, reference=reference), notices)
+    return comparison, SiteRunner(site, simulator, live_names)
 
 
 def _find_policy_spec(policy_spec: str, names: Sequence[str]) -> str:
@@ -145,133 +217,6 @@ def _find_policy_spec(policy_spec: str, names: Sequence[str]) -> str:
         f"the site runs {policy_spec}, and the simulator needs that same file; give it as --policy"
         f" FOLDER/{name}"
     )
-
-
-def simulate_site(
-    plan: SiteComparison,
-    num_episodes: int,
-    *,
-    root: Path,
-    name: str | None,
-    ray: str,
-    progress: Progress,
-) -> tuple[RunFolder, Summary]:
-    """Compare the policies in the site's scenario, which is kept in the new run folder.
-
-    Arguments and errors as for `evaluate_simulated`.
-    """
-    scenario, profile = plan.site.pair
-    folder, summary = evaluate_simulated(
-        scenario,
-        profile,
-        bundles=[plan.bundle],
-        names=plan.names,
-        reference=plan.reference,
-        subject=plan.subject,
-        num_episodes=num_episodes,
-        root=root,
-        name=name,
-        ray=ray,
-        nodes=plan.site.notices,
-        progress=progress,
-    )
-    keep_scenario(ProfiledScenario(adapt_for_evaluation(scenario), profile), folder.path)
-    return folder, summary
-
-
-def evaluate_site(
-    plan: SiteComparison,
-    num_episodes: int,
-    *,
-    root: Path,
-    name: str | None,
-    ray: str,
-    progress: Progress,
-    num_requests: int | None,
-) -> tuple[RunFolder, Summary]:
-    """Compare the policies in the simulator, and then on the site's machines.
-
-    The results of `simulate_site` go into the subfolder profiled/ of the new run. `num_requests` is
-    the number of each device's requests in a live episode; None gives those of about
-    LIVE_EPISODE_S.
-
-    Raises what `compare` raises.
-    """
-    site = plan.site
-    live = _make_live_scenario(site, num_requests)
-    scenario, profile = live
-    # Raises for CLAIRVOYANT, which cannot run live.
-    reference = choose_reference(plan.names, plan.reference, ())
-    folder = create_run(
-        root,
-        scenario,
-        seeds=scenario.evaluation.seeds,
-        learned=plan.subject,
-        reference=reference,
-        name=name,
-        nodes=site.notices,
-        reproduction=profile.reproduction,
-    )
-    keep_scenario(live, folder.path)
-    _, simulated = simulate_site(
-        plan,
-        num_episodes,
-        root=folder.path,
-        name=folder.profiled.name,
-        ray=ray,
-        progress=scale_progress(progress, 0.0, 0.3),
-    )
-    # A summary has the cheapest policy first.
-    best = next(
-        (name for name in select_heuristics(simulated.policies, LEARNED) if name != plan.subject),
-        plan.subject,
-    )
-    bundle = load_bundle(plan.bundle)
-    names = tuple(sorted({*plan.live_names, reference, best}))
-    cost_model = build_cost_model(profile, scenario)
-    # A SimulatedPart is a piece of work for the simulator. This one only serves to make the
-    # policies, so it has no episodes.
-    part = SimulatedPart(
-        scenario=scenario, profile=profile, bundles={"": bundle}, names=names, seeds=range(0)
-    )
-    made = make_part_policies(part, cost_model, scale_progress(progress, 0.3, 0.35))
-    policies = {name: policy for name, (policy,) in made.items() if name in names}
-
-    def connect() -> SiteDevice:
-        first, *others = (
-            SiteDevice(
-                site.folder,
-                device.name,
-                live,
-                site.model_dir,
-                bundle.manifest.cost_model.decisions,
-                index=index,
-            )
-            for index, device in enumerate(site.devices)
-        )
-        first.other_devices = others
-        return first
-
-    matchup = Matchup(
-        scenario=scenario,
-        policies=policies,
-        rules=build_owner_rules(scenario, profile),
-        make_system=connect,
-        simulated_policies=policies,
-        make_simulator=lambda: EventSystem(scenario, profile, split=SPLIT),
-        fallback=QueuePrice(cost_model),
-        best_heuristic=best,
-        sources=make_record_sources(scenario, profile, cost_model, site.model_dir),
-    )
-    began_at_s = time.time()
-    compare(matchup, folder, scale_progress(progress, 0.35, 1.0))
-    num_of_applications = sum(
-        request.at_s > began_at_s for one in read_timelines(site.folder) for request in one.requests
-    )
-    notice = f"the live inputs were the model's examples, of {profile.input_bytes / 1e3:,.1f} kB"
-    notice += f"; applications sent {num_of_applications} requests meanwhile"
-    write_json(folder.info, replace(folder.load_info(), nodes=(*site.notices, notice)))
-    return folder, summarise_run(folder)
 
 
 def _make_live_scenario(site: MeasuredSite, num_requests: int | None) -> ProfiledScenario:

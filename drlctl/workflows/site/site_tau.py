@@ -19,8 +19,9 @@ from drlctl.agents.tuning.tau_rules import TUNED_TAUS
 from drlctl.envs.job_config import JobConfig
 from drlctl.envs.pairing import ProfiledScenario
 from drlctl.envs.simulation.supported import choose_training_steps
+from drlctl.experiments.compare.comparison import Comparison, Contenders, RunTarget, load_bundles
 from drlctl.experiments.compare.policies import LEARNED
-from drlctl.experiments.compare.simulation import evaluate_simulated
+from drlctl.experiments.compare.simulation import NUM_EPISODES
 from drlctl.experiments.results.runs import RunFolder
 from drlctl.runtime.console.output import note
 from drlctl.runtime.errors import InvalidInput
@@ -28,7 +29,7 @@ from drlctl.runtime.host.progress import Progress
 from drlctl.runtime.profiling.reproduction import forbids_verdict
 from drlctl.workflows.jobs.job_scenario import build_job_scenario, can_adapt_tau
 from drlctl.workflows.site.measured_site import MeasuredSite
-from drlctl.workflows.site.on_site import SiteComparison
+from drlctl.workflows.site.on_site import SiteRunner
 from drlctl.workflows.site.recorded_scenario import keep_scenario
 
 if TYPE_CHECKING:
@@ -85,7 +86,7 @@ def train_tau(
 
 
 def compare_taus(
-    plan: SiteComparison, num_episodes: int, run: RunFolder, ray: str, progress: Progress
+    comparison: Comparison, runner: SiteRunner, run: RunFolder, progress: Progress
 ) -> RunFolder | None:
     """Simulate the policy with its own taus, and with those of each tuned rule.
 
@@ -93,9 +94,9 @@ def compare_taus(
 
     None if it decides no tau, or if the site's simulation has failed its check.
     """
-    bundle = load_bundle(plan.bundle)
+    (bundle,) = comparison.contenders.bundles.values()
     job = bundle.manifest.cost_model.job
-    site = plan.site
+    site = runner.site
     if job is None or forbids_verdict(site.pair.profile.reproduction):
         return None
     config = replace(site.job, taus=job.taus)
@@ -111,16 +112,13 @@ def compare_taus(
         for rule in TUNED_TAUS
         if rule != "adaptive tau" or can_adapt_tau(pair.scenario.fit)
     ]
-    folder, _ = evaluate_simulated(
-        *pair,
-        bundles=[site.scratch / TAU_NAME],
-        names=[*rivals, LEARNED],
-        reference=rivals[0],
-        num_episodes=num_episodes,
-        root=run.path,
-        name=TAU_NAME,
-        ray=ray,
-        progress=progress,
+    bundles = load_bundles([site.scratch / TAU_NAME])
+    contenders = Contenders([*rivals, LEARNED], bundles, reference=rivals[0])
+    simulator = runner.simulator._replace(
+        num_episodes=runner.simulator.num_episodes or NUM_EPISODES
+    )
+    folder, _ = simulator.run(
+        Comparison(*pair, contenders), RunTarget(run.path, TAU_NAME), progress
     )
     keep_scenario(pair, folder.path)
     return folder

@@ -30,9 +30,9 @@ from drlctl.experiments.compare.evaluate import (
     Evaluation,
     Turn,
     adapt_for_evaluation,
+    override_evaluation,
     run_turns,
 )
-from drlctl.experiments.compare.evaluation import override_evaluation
 from drlctl.experiments.compare.matchup import make_record_sources
 from drlctl.experiments.compare.report.simulated import SPLIT
 from drlctl.experiments.profiles.profiling import profile_live

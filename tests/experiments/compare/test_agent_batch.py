@@ -14,7 +14,8 @@ from stable_baselines3.common.vec_env import VecFrameStack, VecNormalize
 import drlctl
 from drlctl.envs.make import resolve
 from drlctl.envs.scenario import Scenario
-from drlctl.experiments.compare.simulation import SimulatedPart, simulate_part
+from drlctl.experiments.compare.comparison import Comparison, Contenders
+from drlctl.experiments.compare.simulation import SimulatorRunner
 from drlctl.runtime.errors import InvalidDecision, InvalidInput
 from drlctl.workflows.environments import make_sim
 
@@ -36,17 +37,11 @@ def _compare_simulators(scenario: Scenario, *policies: Any) -> dict[str, Any]:
     """Assert that all policies get the results of the first in the event-driven simulator."""
 
     def run(policy: Any, *, event_driven: bool) -> Any:
-        paired, profile = resolve(scenario, None)
-        simulated = simulate_part(
-            SimulatedPart(
-                scenario=paired,
-                profile=profile,
-                names=("own",),
-                own={"own": [policy]},
-                seeds=range(3),
-                event_driven=event_driven,
-            )
+        comparison = Comparison(
+            *resolve(scenario, None), Contenders(["own"], own={"own": [policy]})
         )
+        runner = SimulatorRunner(3, first_seed=0, event_driven=event_driven)
+        simulated = runner.simulate(comparison)
         assert simulated.simulator == ("event-driven" if event_driven else "compiled")
         return simulated.results["own"]
 

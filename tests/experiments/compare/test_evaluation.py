@@ -9,9 +9,9 @@ from msgspec.structs import replace
 
 from drlctl.envs.make import resolve
 from drlctl.envs.scenario import load_scenario
-from drlctl.experiments.compare.evaluation import describe_duration, plan_live
-from drlctl.experiments.compare.simulation import evaluate_simulated
-from drlctl.runtime.host.progress import ignore_progress
+from drlctl.experiments.compare.comparison import Comparison, RunTarget
+from drlctl.experiments.compare.local_nodes import describe_duration, plan_live
+from drlctl.experiments.compare.simulation import SimulatorRunner
 from drlctl.runtime.profiling.profile import save_profile
 
 pytestmark = pytest.mark.slow
@@ -50,9 +50,7 @@ def test_cloud_only_is_no_default_without_a_cloud(*, is_table: bool, tmp_path: P
         if is_table
         else replace(profile, has_cloud=False)
     )
-    _, summary = evaluate_simulated(
-        scenario, profile, num_episodes=2, root=tmp_path, progress=ignore_progress
-    )
+    _, summary = SimulatorRunner(2).run(Comparison(scenario, profile), RunTarget(tmp_path))
     assert {name for name in summary.policies if name.endswith("-only")} == {
         "device-only",
         "edge-only",

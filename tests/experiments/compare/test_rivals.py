@@ -16,12 +16,12 @@ from drlctl.envs.pairing import ProfiledScenario
 from drlctl.envs.scenario import load_scenario
 from drlctl.envs.simulation.event_driven.system import EventSystem
 from drlctl.envs.simulation.manifests import build_tier_manifests
+from drlctl.experiments.compare.comparison import Comparison, Contenders, RunTarget
 from drlctl.experiments.compare.report.simulated import simulate
 from drlctl.experiments.compare.rivals import Rivals, list_rivals
-from drlctl.experiments.compare.simulation import evaluate_simulated
+from drlctl.experiments.compare.simulation import SimulatorRunner
 from drlctl.experiments.results.columns import Results
 from drlctl.runtime.errors import InvalidDecision
-from drlctl.runtime.host.progress import ignore_progress
 from drlctl.runtime.messages import Decision, Pin
 from tests.support.envs.event_driven import DEVICE_ONLY, EDGE_ONLY, outcomes_with
 
@@ -92,9 +92,7 @@ def test_the_tuned_rivals_are_on_time_and_open_the_results(tmp_path: Path) -> No
     """The most accurate small model is too slow, and the fastest is often wrong."""
     pair = load_camera()
     names = ["pretrained", *list_rivals(*pair)]
-    _, summary = evaluate_simulated(
-        *pair, names=names, num_episodes=4, root=tmp_path, progress=ignore_progress
-    )
+    _, summary = SimulatorRunner(4).run(Comparison(*pair, Contenders(names)), RunTarget(tmp_path))
     device, server, drlctl, small, fallback = summary.with_and_without
     assert device.on_time_fraction == 0
     assert server.on_time_fraction == pytest.approx(0.8, abs=0.02)

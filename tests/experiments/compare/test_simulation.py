@@ -23,12 +23,13 @@ from drlctl.agents.tuning.rules import TUNED
 from drlctl.envs.make import resolve
 from drlctl.envs.observation_batch import RawState
 from drlctl.experiments.compare import simulation
+from drlctl.experiments.compare.comparison import Comparison, Contenders, RunTarget
 from drlctl.experiments.compare.report.summary import PolicySummary
-from drlctl.experiments.compare.simulation import evaluate_simulated
+from drlctl.experiments.compare.simulation import SimulatorRunner
 from drlctl.experiments.compare.sweep import parse_sweep
 from drlctl.experiments.spread import Function, Part
 from drlctl.runtime.errors import InvalidInput
-from drlctl.runtime.host.progress import Progress, ignore_progress
+from drlctl.runtime.host.progress import Progress
 from drlctl.workflows.site.on_site import _find_policy_spec
 from tests.support.live.cli import RunHere
 from tests.support.policies.random_bundles import make_bundle
@@ -248,15 +249,8 @@ def test_parts_on_a_cluster_give_the_same(
         return choose(self, raw)
 
     def evaluate(ray: str) -> dict[str, PolicySummary]:
-        _, summary = evaluate_simulated(
-            few,
-            profile,
-            names=["greedy", "edge-only"],
-            num_episodes=5,
-            root=tmp_path,
-            ray=ray,
-            progress=ignore_progress,
-        )
+        comparison = Comparison(few, profile, Contenders(["greedy", "edge-only"]))
+        _, summary = SimulatorRunner(5, ray).run(comparison, RunTarget(tmp_path))
         assert summary.simulator == ("event-driven" if needs_fallback else "compiled")
         return {
             name: msgspec.structs.replace(one, decision_p50_s=None, thinking_p50_s=None)
@@ -283,15 +277,8 @@ def test_differences_to_the_clairvoyant_are_regrets(tmp_path: Path) -> None:
     scenario, profile = resolve("congested", None)
     evaluation = msgspec.structs.replace(scenario.evaluation, num_requests=40)
     few = msgspec.structs.replace(scenario, evaluation=evaluation, queue_factors=(1.0, 0.3, 6.0))
-    _, summary = evaluate_simulated(
-        few,
-        profile,
-        names=["queue-price"],
-        reference="clairvoyant",
-        num_episodes=96,
-        root=tmp_path,
-        progress=ignore_progress,
-    )
+    comparison = Comparison(few, profile, Contenders(["queue-price"], reference="clairvoyant"))
+    _, summary = SimulatorRunner(96).run(comparison, RunTarget(tmp_path))
     regret = summary.policies["queue-price"].difference
     assert regret is not None
     assert regret.verdict == "dearer"
@@ -299,15 +286,9 @@ def test_differences_to_the_clairvoyant_are_regrets(tmp_path: Path) -> None:
 
 def test_an_unknown_reference_is_refused(tmp_path: Path) -> None:
     """The error names those that take part."""
+    comparison = Comparison(*resolve("congested", None), Contenders(["greedy"], reference="best"))
     with pytest.raises(InvalidInput, match="greedy"):
-        evaluate_simulated(
-            *resolve("congested", None),
-            names=["greedy"],
-            reference="best",
-            num_episodes=2,
-            root=tmp_path,
-            progress=ignore_progress,
-        )
+        SimulatorRunner(2).run(comparison, RunTarget(tmp_path))
     assert not any(tmp_path.iterdir())
 
 

@@ -8,7 +8,7 @@ from pathlib import Path
 import msgspec
 import pytest
 
-from drlctl.experiments.compare.report.comparison import summarise_run
+from drlctl.experiments.compare.matchup import summarise_run
 from drlctl.experiments.compare.report.summary import PolicySummary
 from drlctl.experiments.results.columns import tabulate_records
 from drlctl.experiments.results.metrics import (

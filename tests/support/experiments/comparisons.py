@@ -8,7 +8,7 @@ import msgspec
 
 from drlctl.agents.rollout import OnDevice
 from drlctl.experiments.compare.make_records import RecordSources
-from drlctl.experiments.compare.report.comparison import Matchup
+from drlctl.experiments.compare.matchup import Matchup
 from drlctl.experiments.results.runs import RunFolder, create_run
 from tests.support.experiments.toy_system import (
     EXIT_ENDS,

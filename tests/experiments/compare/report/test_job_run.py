@@ -22,7 +22,7 @@ from drlctl.envs.simulation.compiled.simulator import VectorSim
 from drlctl.envs.simulation.event_driven.system import EventSystem
 from drlctl.experiments.compare.evaluate import adapt_for_evaluation
 from drlctl.experiments.compare.make_records import RecordSources
-from drlctl.experiments.compare.report.comparison import Matchup, compare
+from drlctl.experiments.compare.matchup import Matchup, compare
 from drlctl.experiments.compare.report.report import make_policies_report
 from drlctl.experiments.compare.report.simulated import simulate
 from drlctl.experiments.compare.report.summary import Summary

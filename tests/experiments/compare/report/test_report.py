@@ -16,7 +16,7 @@ from PIL import Image
 
 from drlctl.envs.objective import TERMS, Objective
 from drlctl.envs.scenario import load_scenario
-from drlctl.experiments.compare.report.comparison import compare
+from drlctl.experiments.compare.matchup import compare
 from drlctl.experiments.compare.report.cost_terms import format_cost_definition
 from drlctl.experiments.compare.report.figures import make_plots, make_run_plots
 from drlctl.experiments.compare.report.figures.data import PlotData, choose_colour, choose_dash
@@ -404,7 +404,7 @@ def test_without_matplotlib_the_extra_is_named() -> None:
 def test_playing_and_summing_up_need_no_extra() -> None:
     """Evaluation imports neither matplotlib nor torch nor stable-baselines3."""
     program = (
-        "import sys\nimport drlctl.experiments.compare.report.comparison,"
+        "import sys\nimport drlctl.experiments.compare.matchup,"
         " drlctl.experiments.compare.report.report\nprint({'matplotlib', 'torch',"
         " 'stable_baselines3'} & set(sys.modules))"
     )

@@ -13,7 +13,7 @@ from drlctl.envs.scenario import EvaluationConfig
 from drlctl.envs.simulation.event_driven.system import EventSystem
 from drlctl.experiments.compare.evaluate import adapt_for_evaluation
 from drlctl.experiments.compare.make_records import RecordSources, make_latency_forecast
-from drlctl.experiments.compare.report.comparison import Matchup, compare
+from drlctl.experiments.compare.matchup import Matchup, compare
 from drlctl.experiments.compare.report.summary import Summary
 from drlctl.experiments.results.records import Record, read_records
 from drlctl.experiments.results.runs import create_run

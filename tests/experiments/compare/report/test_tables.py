@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from drlctl.experiments.compare.report.comparison import summarise_run
+from drlctl.experiments.compare.matchup import summarise_run
 from drlctl.experiments.output.tables import as_csv, as_latex
 from drlctl.experiments.results.records import read_records
 from drlctl.experiments.results.runs import RunFolder

@@ -8,7 +8,7 @@ import msgspec
 import pytest
 
 from drlctl.experiments.compare.make_records import RecordSources
-from drlctl.experiments.compare.report.comparison import compare, summarise_run
+from drlctl.experiments.compare.matchup import compare, summarise_run
 from drlctl.experiments.results.records import read_records
 from drlctl.runtime.errors import InvalidInput
 from tests.support.experiments.comparisons import SCENARIO, make_matchup, make_run
