@@ -13,6 +13,7 @@ from numpy.typing import NDArray
 
 from drlctl.agents.policy import TauRule
 from drlctl.envs.observation_batch import JOB_ROW, RawState
+from drlctl.runtime.config.units import format_bandwidth
 from drlctl.runtime.messages import TauSpec
 
 SHRINK = 0.5
@@ -111,7 +112,7 @@ class ThresholdTau(NamedTuple):
         quiet, quiet_slow, busy, busy_slow = self.taus
         return (
             f"{quiet}, and {busy} above {self.busy_per_s:.3g} requests/s;"
-            f" below {self.slow_bytes_per_s * 8e-6:.2g} Mbit/s {quiet_slow} and {busy_slow}"
+            f" below {format_bandwidth(self.slow_bytes_per_s)} {quiet_slow} and {busy_slow}"
         )
 
 

@@ -2,9 +2,8 @@
 
 from __future__ import annotations
 
-import string
+import contextlib
 from collections.abc import Iterable, Sequence
-from fractions import Fraction
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated
 
@@ -413,14 +412,15 @@ def require_unit(option: str, value: str, example: str) -> None:
 
 def parse_duration_s(option: str, value: str) -> float:
     """Read a time such as `300ms`. Raises a usage error."""
-    from drlctl.runtime.config.parsing import UNITS
+    from drlctl.runtime.config.units import parse_quantity
+    from drlctl.runtime.errors import InvalidConfig
 
     require_unit(option, value, "300ms or 2s")
-    number = value.rstrip(string.ascii_letters)
-    factor = UNITS["s"].get(value.removeprefix(number))
-    if factor is None or not _is_number(number.strip()) or float(number) == 0:
-        raise typer.BadParameter(f"{option} takes a positive time such as 300ms, got {value!r}")
-    return float(Fraction(number) * factor)
+    with contextlib.suppress(InvalidConfig):
+        duration_s = parse_quantity("duration_s", value)
+        if not isinstance(duration_s, str) and duration_s > 0:
+            return float(duration_s)
+    raise typer.BadParameter(f"{option} takes a positive time such as 300ms, got {value!r}")
 
 
 def _is_number(text: str) -> bool:

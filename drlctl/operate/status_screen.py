@@ -14,6 +14,7 @@ from typing import TextIO
 
 from drlctl.monitoring.route_map import group_names, summarise_names
 from drlctl.operate.status import Silent, SystemStatus
+from drlctl.runtime.config.units import format_number, format_seconds
 from drlctl.runtime.console.report import Grid
 from drlctl.runtime.console.terminal import print_grid, print_lines
 from drlctl.runtime.keys.identity import split_address
@@ -101,7 +102,7 @@ def _format_edge_row(edge: MappedEdge, total_sent: int) -> tuple[str, ...]:
         f"{seen.num_sent / total_sent:.0%}" if total_sent else "-",
         f"{edge.speed:.0%}" if edge.speed else "-",
         str(seen.cores or "-"),
-        _format_time(seen.backlog_s) if seen.cores else "-",
+        format_seconds(seen.backlog_s) if seen.cores else "-",
         f"{seen.rate_bytes_per_s / 1e6:.3g}" if seen.rate_bytes_per_s else "-",
     )
 
@@ -282,7 +283,7 @@ def _format_node_row(
         name,
         "stopping" if stopping else "up",
         str(telemetry.num_waiting),
-        _format_time(telemetry.backlog_s),
+        format_seconds(telemetry.backlog_s),
         f"{telemetry.memory_bytes / 1e6:.0f} MB",
         str(answered) if counters is not None else "-",
         str(failed) if counters is not None else "-",
@@ -316,9 +317,9 @@ def _format_link_row(node: StatusReport, index: int, lower: str, upper: str) -> 
     return (
         f"{names[lower]} to {names.get(upper, upper)}",
         "up" if reaches_upper_end else "DOWN",
-        f"{link.rate_bytes_per_s / 1e6:.3g} MB/s",
-        _format_time(link.delay_s),
-        f"{link.outstanding_bytes / 1e3:.3g} kB",
+        f"{format_number(link.rate_bytes_per_s / 1e6)} MB/s",
+        format_seconds(link.delay_s),
+        f"{format_number(link.outstanding_bytes / 1e3)} kB",
     )
 
 
@@ -363,8 +364,8 @@ def _format_quantile(numbers: Sequence[int], share: float) -> str:
         if total >= share * sum(numbers)
     )
     if index < len(LATENCY_BOUNDS_S):
-        return f"within {_format_time(LATENCY_BOUNDS_S[index])}"
-    return f"not within {_format_time(LATENCY_BOUNDS_S[-1])}"
+        return f"within {format_seconds(LATENCY_BOUNDS_S[index])}"
+    return f"not within {format_seconds(LATENCY_BOUNDS_S[-1])}"
 
 
 def _tabulate_decisions(decisions: Sequence[DecisionCount]) -> Grid:
@@ -446,9 +447,3 @@ def _format_counts(by_reason: dict[str, int]) -> str:
             f"{number} by {by}" + ("" if reason == "policy" else f" ({reason.replace('_', ' ')})")
         )
     return ", ".join(parts)
-
-
-def _format_time(seconds: float) -> str:
-    if seconds >= 1:
-        return f"{seconds:.3g} s"
-    return f"{seconds * 1e3:.3g} ms"

@@ -12,7 +12,6 @@ import re
 import sys
 import tomllib
 from collections.abc import Callable, Iterator
-from fractions import Fraction
 from functools import lru_cache
 from pathlib import Path
 from types import UnionType
@@ -29,6 +28,7 @@ from typing import (
 import msgspec
 from msgspec.structs import replace
 
+from drlctl.runtime.config.units import parse_quantity
 from drlctl.runtime.errors import InvalidConfig, find_similar_name
 from drlctl.runtime.storage.text import read_text
 
@@ -38,20 +38,6 @@ NameOrPath = Annotated[str, msgspec.Meta(extra={"file": "name or path"})]
 """Type of a field with a path, or with a name that a node resolves."""
 DerivedNames = Annotated[tuple[str, ...], msgspec.Meta(extra={"derived": True})]
 """Type of a field that drlctl fills itself, and that is no key of a file."""
-UNITS: dict[str, dict[str, Fraction | int]] = {
-    "s": {"ms": Fraction(1, 1000), "s": 1, "min": 60, "h": 3600, "d": 86_400},
-    "bytes": {
-        "B": 1,
-        "kB": 1000,
-        "MB": 1_000_000,
-        "GB": 1_000_000_000,
-        "MiB": 1 << 20,
-        "GiB": 1 << 30,
-    },
-    "joules": {"J": 1, "kJ": 1000, "Wh": 3600, "kWh": 3_600_000},
-}
-"""The last word of a key -> the units of its values, with their factors."""
-PERCENT = {"%": Fraction(1, 100)}
 
 
 @dataclass_transform(frozen_default=True)
@@ -90,7 +76,7 @@ def _normalise(key: str, value: Any) -> Any:
     A network's `arguments` stay as they are.
     """
     if isinstance(value, str):
-        return _parse_quantity(key, value)
+        return parse_quantity(key, value)
     if isinstance(value, list):
         return [_normalise(key, item) if isinstance(item, dict) else item for item in value]
     if isinstance(value, dict) and key != "arguments":
@@ -147,29 +133,12 @@ def parse_setting(setting: str) -> dict[str, Any]:
     try:
         value = tomllib.loads(f"value = {text}", parse_float=_parse_finite)["value"]
     except ValueError:
-        value = _parse_quantity(key.strip(), text)
+        value = parse_quantity(key.strip(), text)
 
     first, *inner = key.strip().split(".")
     for name in reversed(inner):
         value = {name: value}
     return {first: value}
-
-
-def _parse_quantity(key: str, text: str) -> float | str:
-    """`300ms` as 0.3 for a key in seconds, and `99%` as 0.99.
-
-    Other texts stay. Raises InvalidConfig for a unit of another kind.
-    """
-    quantity = re.fullmatch(r"(\d{1,18}(?:\.\d+)?) ?(\D+)", text)
-    if quantity is None:
-        return text
-    units = UNITS.get(key.rpartition("_")[2] if "_per_" not in key else "", PERCENT)
-    if quantity[2] in units:
-        value = Fraction(quantity[1]) * units[quantity[2]]
-        return int(value) if value.denominator == 1 else float(value)  # some sizes must be integers
-    if units is PERCENT:
-        return text
-    raise InvalidConfig(f"the unit of {key} must be one of {', '.join(units)}, got {text!r}")
 
 
 def locate_files[S: msgspec.Struct](config: S, folder: Path) -> S:

@@ -12,6 +12,7 @@ from typing import Annotated, Literal, get_args
 
 import msgspec
 
+from drlctl.runtime.config.units import format_bandwidth, format_number, format_seconds
 from drlctl.runtime.host.advice import quote
 from drlctl.runtime.messages.common import Count, Fraction, Name, NotNegative
 
@@ -61,7 +62,7 @@ class ServerTime(msgspec.Struct, frozen=True, array_like=True):
         """The state in words."""
         if self.needed_bytes_per_s is None:
             return SERVER_TEXTS.get(self.state, self.state)
-        return f"needs {_format_bandwidth(self.needed_bytes_per_s)} or more to meet the SLO"
+        return f"needs {format_bandwidth(self.needed_bytes_per_s)} or more to meet the SLO"
 
 
 class DeviceTime(msgspec.Struct, frozen=True, array_like=True):
@@ -129,17 +130,19 @@ class SloVerdict(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
         rows += [(server.name, server.compute_s, server.describe()) for server in self.servers]
         width = max(len(name) for name, _, _ in rows)
         lines = [
-            f"{name:<{width}}  {format_time(time_s):>8}  {text}" for name, time_s, text in rows
+            f"{name:<{width}}  {format_seconds(time_s):>8}  {text}" for name, time_s, text in rows
         ]
 
         if any(server.needed_bytes_per_s is not None for server in self.servers):
             lines += self._qualify_bandwidth()
         if self.uplink_bytes_per_s is not None:
-            lines.append(f"The uplink last measured {_format_bandwidth(self.uplink_bytes_per_s)}.")
+            lines.append(f"The uplink last measured {format_bandwidth(self.uplink_bytes_per_s)}.")
         if self.least_s is None:
             lines += self._describe_outage()
         else:
-            lines.append(f"SLO infeasible: the fastest machine needs {format_time(self.least_s)}.")
+            lines.append(
+                f"SLO infeasible: the fastest machine needs {format_seconds(self.least_s)}."
+            )
         lines += self._describe_remedy()
         return [heading, *(f"  {line}" for line in lines)]
 
@@ -147,13 +150,13 @@ class SloVerdict(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
         """The sentence for the site's list of problems, if no machine can meet the SLO."""
         remedy = " ".join(self._describe_remedy())
         return (
-            f"SLO infeasible on {device}: {self.model} needs {format_time(self.least_s)} or more"
+            f"SLO infeasible on {device}: {self.model} needs {format_seconds(self.least_s)} or more"
             f" on the fastest machine, but the SLO is {format_slo(self.slo_s)}. {remedy}"
         )
 
     def _describe_inputs(self) -> str:
         if self.video_bytes_per_s is not None:
-            return f"video of {_format_bandwidth(self.video_bytes_per_s)}"
+            return f"video of {format_bandwidth(self.video_bytes_per_s)}"
         size = f"{self.input_bytes / 1e3:,.1f} kB"
         return f"assumed inputs of {size}" if self.is_input_assumed else f"last input {size}"
 
@@ -192,7 +195,7 @@ class SloVerdict(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
         way = fallback.losses or "the full model"
         if self.outage == "late":
             return [
-                f"Outage: expect late responses; {way} takes {format_time(fallback.compute_s)}."
+                f"Outage: expect late responses; {way} takes {format_seconds(fallback.compute_s)}."
             ]
 
         lines = [f"Outage: on time with {way}, for up to {_format_rate(fallback.max_rate_per_s)}."]
@@ -200,7 +203,7 @@ class SloVerdict(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
             agrees = ""
             if fallback.agreement:
                 agrees = f", and agrees with the full model on about {fallback.agreement:.0%}"
-            lines.append(f"{way} takes {format_time(fallback.compute_s)}{agrees}.")
+            lines.append(f"{way} takes {format_seconds(fallback.compute_s)}{agrees}.")
         if self.max_degraded < 1:
             lines.append(f"Beyond {self.max_degraded:.0%} degraded responses, the rest are late.")
         return lines
@@ -239,28 +242,10 @@ def summarise_verdicts(devices: Mapping[str, Iterable[SloVerdict]]) -> tuple[Ver
     return tuple(summaries[:MAX_VERDICTS])
 
 
-def format_time(time_s: float | None, digits: int = 3) -> str:
-    """A time with its unit, and so many significant digits."""
-    if time_s is None:
-        return "-"
-    if time_s >= 1:
-        return f"{_format_number(time_s, digits)} s"
-    return f"{_format_number(time_s * 1e3, digits)} ms"
-
-
 def format_slo(slo_s: float) -> str:
     """An SLO with all digits that its owner may have given it."""
-    return format_time(slo_s, digits=7)
-
-
-def _format_bandwidth(bytes_per_s: float) -> str:
-    return f"{_format_number(bytes_per_s * 8 / 1e6, digits=2)} Mbit/s"
+    return format_seconds(slo_s, digits=7)
 
 
 def _format_rate(rate_per_s: float) -> str:
-    return f"{_format_number(rate_per_s, digits=2)} requests/s"
-
-
-def _format_number(value: float, digits: int = 3) -> str:
-    """A number with so many significant digits, but without an exponent if it is large."""
-    return f"{value:.0f}" if value >= 10 ** (digits - 1) else f"{value:.{digits}g}"
+    return f"{format_number(rate_per_s, digits=2)} requests/s"

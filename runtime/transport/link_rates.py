@@ -19,6 +19,7 @@ import msgspec
 import numpy as np
 
 from drlctl.runtime.config.parsing import Config, FilePath
+from drlctl.runtime.config.units import format_bandwidth
 from drlctl.runtime.errors import InvalidConfig
 from drlctl.runtime.messages.common import Positive
 from drlctl.runtime.storage.tables import Row, is_table_file, read_table
@@ -47,7 +48,7 @@ class ConstantRate(Config, kw_only=True, tag_field="kind", tag="constant"):
 
     def describe(self) -> str:
         """The rate in words."""
-        return f"constant {self.bytes_per_s * 8e-6:.3g} Mbit/s"
+        return f"constant {format_bandwidth(self.bytes_per_s, 3)}"
 
 
 class CellularRate(Config, kw_only=True, tag_field="kind", tag="cellular"):
@@ -74,7 +75,7 @@ class CellularRate(Config, kw_only=True, tag_field="kind", tag="cellular"):
     def describe(self) -> str:
         """The rate in words."""
         return (
-            f"cellular, median {self.median_bytes_per_s * 8e-6:.3g} Mbit/s, log-deviation"
+            f"cellular, median {format_bandwidth(self.median_bytes_per_s, 3)}, log-deviation"
             f" {self.sigma:g}, fades"
         )
 

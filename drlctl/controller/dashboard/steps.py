@@ -10,9 +10,9 @@ import msgspec
 from drlctl.agents.device.model_policy import ModelPolicy
 from drlctl.controller.decision_text import describe_decider, describe_reported
 from drlctl.controller.history import Request
+from drlctl.runtime.config.units import format_seconds
 from drlctl.runtime.messages import ANSWERED, Decision, Ended, Status
 from drlctl.runtime.messages.feedback import NOTABLE_SHARE, AttemptReport, Course, DecisionReport
-from drlctl.runtime.messages.verdict import format_time
 
 QUEUED = "Waited in the device's queue"
 QUEUED_LATE = f"{QUEUED}, where requests that can still be on time go first"
@@ -180,7 +180,7 @@ def _describe_parts(request: Request) -> str:
         "computing in the cloud": cloud_s,
     }
     texts = [
-        f"{format_time(parts_s[name])} {name}"
+        f"{format_seconds(parts_s[name])} {name}"
         for name in sorted(parts_s, key=parts_s.__getitem__, reverse=True)
         if parts_s[name] > NOTABLE_SHARE * min(ended.deadline_s, ended.latency_s)
     ]

@@ -12,6 +12,7 @@ import msgspec
 
 from drlctl.experiments.studies.levels.measures import LevelSummary, Measures
 from drlctl.experiments.studies.levels.scale import LEVELS
+from drlctl.runtime.config.units import format_bytes
 from drlctl.runtime.console.report import Facts, Grid, Report, Section, Sheet, Text
 
 COLUMNS = {
@@ -127,18 +128,7 @@ def format_measure(part: str, quantity: str, value: float) -> str:
         return _format_with_prefix(value, "s")
     if quantity.endswith("_joules"):
         return _format_with_prefix(value, "J")
-    return _format_bytes(value)
-
-
-def _format_bytes(value: float) -> str:
-    """`0`, `412 B`, `4.1 kB`, `3.20 MB`."""
-    if value < 1:
-        return "0"
-    if value < 1e3:
-        return f"{value:.0f} B"
-    if value < 1e6:
-        return f"{value / 1e3:.1f} kB"
-    return f"{value / 1e6:.2f} MB"
+    return format_bytes(value)
 
 
 def _format_with_prefix(value: float, unit: str) -> str:
