@@ -8,6 +8,7 @@ from __future__ import annotations
 from base64 import b64encode
 from collections.abc import Mapping
 from html import escape
+from importlib import resources
 from itertools import groupby
 from pathlib import Path
 
@@ -28,73 +29,6 @@ from drlctl.runtime.host.progress import Progress, divide_progress, ignore_progr
 from drlctl.runtime.host.safe_text import make_printable
 from drlctl.runtime.storage.files import write_atomically
 
-STYLE = """
-:root { color-scheme: light dark; --paper: #ffffff; --panel: #f5f6f8; --ink: #1b1f24;\
- --soft: #59636e; --line: #d9dee4;
-  --good: #1a7f4b; --mark: #fdeee4; }
-@media screen and (prefers-color-scheme: dark) { :root { --paper: #171b21; --panel: #1f252d;\
- --ink: #e6e9ee; --soft: #a3adba;
-  --line: #333b46; --good: #5cc78e; --mark: #33241a; } }
-* { box-sizing: border-box; }
-body { margin: 0; background: var(--paper); color: var(--ink); overflow-wrap: break-word;
-  font: 16px/1.5 system-ui, -apple-system, "Segoe UI", Roboto, "DejaVu Sans", sans-serif; }
-main { max-width: 74rem; margin: 0 auto; padding: 1.5rem 1.25rem 4rem; }
-h1 { font-size: 1.6rem; line-height: 1.25; margin: 0 0 .25rem; }
-h2 { font-size: 1.2rem; margin: 2.4rem 0 .5rem; padding-top: .6rem;\
- border-top: 1px solid var(--line); }
-h3 { font-size: 1rem; margin: 0 0 .4rem; }
-p { margin: .4rem 0; max-width: 52rem; }
-ul { margin: .3rem 0; padding-left: 1.15rem; }
-li { margin: .2rem 0; }
-.soft, figcaption, small { color: var(--soft); font-size: .9rem; }
-.headline { font-size: 1.15rem; font-weight: 600; border-left: .3rem solid var(--ink);\
- padding: .5rem 0 .5rem .9rem; margin: 1.2rem 0; }
-.columns { display: grid; grid-template-columns: repeat(auto-fit, minmax(min(22rem, 100%), 1fr));\
- gap: 1.2rem; }
-.note { background: var(--panel); border-left: .3rem solid var(--soft); padding: .6rem 1rem;\
- margin: 1rem 0; font-size: .94rem; }
-.table { margin-top: 1rem; }
-.source { display: inline-block; padding: 0 .45rem; border: 1px dashed var(--soft);\
- border-radius: .3rem; color: var(--soft); font-size: .75rem; font-weight: 600;\
- text-transform: uppercase; vertical-align: .1em; }
-.source.live { border: 1px solid var(--good); color: var(--good); }
-.scroll { overflow-x: auto; margin: .2rem 0 .8rem; }
-table { border-collapse: collapse; font-size: .86rem; font-variant-numeric: tabular-nums;\
- min-width: 100%; }
-th, td { box-sizing: content-box; padding: .38rem .7ch; text-align: right;\
- border-bottom: 1px solid var(--line);
-  vertical-align: top; }
-.text { text-align: left; } .laptop .text:not(:first-child) { padding-left: 3ch; }
-td.text { overflow-wrap: anywhere; }
-thead th { border-bottom: 2px solid var(--soft); font-weight: 600; vertical-align: bottom; }
-tr.learned { background: var(--mark); }\
- tr.learned td:first-child { font-weight: 700; }
-b.best { text-decoration: underline; text-decoration-color: var(--good);\
- text-underline-offset: .2em; }
-td small { display: block; font-size: .92em; }
-.swatch { display: inline-block; width: .75rem; height: .75rem; border-radius: .15rem;\
- margin-right: .3rem; }
-figure { margin: 1.2rem 0 0; min-width: 0; max-width: 54rem; }
-.columns figure { max-width: 28rem; }
-figure img { display: block; width: 100%; height: auto; margin: 0 0 .3rem; border-radius: .3rem; }
-pre, code { font-family: ui-monospace, "DejaVu Sans Mono", Consolas, monospace; font-size: .86rem; }
-pre { background: var(--panel); border: 1px solid var(--line); border-radius: .4rem;\
- padding: .6rem .8rem;
-  white-space: pre-wrap; overflow-wrap: anywhere; }
-dl { display: grid; grid-template-columns: max-content 1fr; gap: .15rem 1rem; font-size: .92rem;\
- margin: .6rem 0; }
-dt { color: var(--soft); } dd { margin: 0; overflow-wrap: anywhere; }
-.phone, .tablet { display: none; }
-@media screen and (max-width: 69.99rem) { .laptop { display: none; } .tablet { display: block; } }
-@media screen and (max-width: 43.99rem) { .tablet { display: none; } .phone { display: block; }
-  main { padding: 1rem .75rem 3rem; } h1 { font-size: 1.35rem; } table { font-size: .8rem; }
-  dl { display: block; } dd { margin-bottom: .4rem; } }
-@media print { body { font-size: 11pt; } main { max-width: none; padding: 0; }\
- figure, tr { break-inside: avoid; }
-  h2 { break-after: avoid; } .scroll { overflow: visible; } table { font-size: 7pt; }\
- th, td { padding: .2rem .3rem; }
-  .swatch, tr.learned { print-color-adjust: exact; } }
-"""
 _PHONE = "(max-width: 43.99rem)"
 _NARROW = "/narrow"
 """Follows a plot's name in the key of its image for a phone."""
@@ -124,12 +58,14 @@ def as_html(report: Report, images: Mapping[str, bytes]) -> str:
 
     `images` has the PNG of each plot by name; a plot without one is left out.
     """
+    style = resources.files(__package__).joinpath("page.css").read_text(encoding="utf-8")
     sections = [_render_section(section, images) for section in report.select_sections("page")]
     return (
         '<!DOCTYPE html>\n<html lang="en">\n<head>\n<meta charset="utf-8">\n'
         f'<meta http-equiv="Content-Security-Policy" content="{_POLICY}">\n'
         '<meta name="viewport" content="width=device-width, initial-scale=1">\n'
-        f"<title>{_escape_text(report.title)}</title>\n<style>{STYLE}</style>\n</head>\n<body>\n<main>\n"
+        f"<title>{_escape_text(report.title)}</title>\n<style>\n{style}</style>\n"
+        "</head>\n<body>\n<main>\n"
         f"{_render_tag('h1', report.title)}\n{''.join(sections)}</main>\n</body>\n</html>\n"
     )
 
