@@ -14,6 +14,7 @@ myst_heading_anchors = 4
 html_theme = "furo"
 html_title = "drlctl"
 html_show_sourcelink = False
+html_show_copyright = False
 
 
 def add_navigation(_app: Sphinx, page: str, source: list[str]) -> None:
