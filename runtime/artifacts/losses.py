@@ -105,10 +105,7 @@ class JudgedModel(Protocol):
 
 
 class Allowance(msgspec.Struct, frozen=True):
-    """The losses that an owner allows in [lossy].
-
-    Version 0.3.0 reads only the first four fields. They never allow more than all fields together.
-    """
+    """The losses that an owner allows in [lossy]."""
 
     degrades: bool | None = None
     """Whether graceful degradation may use all techniques. None: the owner has not said."""

@@ -240,7 +240,7 @@ def _require_class_counts(job: FitJob, outcomes: VersionOutcomes, total: np.ndar
     if job.secure_aggregation:
         cause = "secure aggregation hides each client's counts per class"
     else:
-        cause = "a server has dropped each client's counts per class (upgrade the edges and cloud)"
+        cause = "a server has dropped each client's counts per class"
     return [f"{cause}, so a client could conceal that {num_lost} lost examples are of one class"]
 
 
@@ -258,7 +258,7 @@ def _list_scarce_classes(job: FitJob, outcomes: VersionOutcomes) -> list[str]:
 
 
 def _name_silent(data: DataSpec, outcomes: VersionOutcomes) -> str:
-    """The clients without counts; empty if there are none. An older server does not name them."""
+    """The clients without counts; empty if there are none. Runs of 0.3.0 lack their names."""
     num_silent = data.num_clients - sum(map(any, outcomes.by_client.values()))
     if not data.is_own or num_silent <= 0:
         return ""

@@ -242,13 +242,13 @@ def is_evaluation(message: Message) -> bool:
     return isinstance(message, Contribution) and message.header is None
 
 
-def test_the_sums_of_an_older_edge_do_not_suffice(
+def test_the_sums_of_an_edge_do_not_suffice(
     tmp_path: Path,
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(edge_aggregator, "pack_counts", lambda _: NO_PAYLOAD)
     report, _ = train(write_parts(tmp_path, 0.5, [(0.5, 1)] * 3), architecture="hierarchical")
-    assert_held_back(judge(report), "not shown to be better.*upgrade the edges", tmp_path)
+    assert_held_back(judge(report), "not shown to be better.*a server has dropped", tmp_path)
 
 
 def test_a_late_client_and_a_restarted_server_compare_with_the_first_weights(
