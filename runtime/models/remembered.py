@@ -19,11 +19,11 @@ from drlctl.runtime.models.added.sources import (
     name_source,
 )
 from drlctl.runtime.models.datasets.built_in import BUILT_IN
+from drlctl.runtime.models.migrations import infer_options
 from drlctl.runtime.models.registry import list_names, read_addition, read_known_spec, read_source
 from drlctl.runtime.models.spec.fingerprints import hash_data
 from drlctl.runtime.models.spec.options import NO_SAMPLES, ModelOptions
 from drlctl.runtime.models.spec.preprocessing import NEVER_GUESSED
-from drlctl.runtime.models.spec.settings import OPTION, Settings, update_origins
 from drlctl.runtime.models.spec.zoo import ModelSpec
 
 
@@ -73,7 +73,7 @@ def recall_options(name: str, named: ModelOptions, reset: Sequence[str] = ()) ->
     if spec is None or not spec.own_inputs:  # it is new, or was not added from a trained network
         return ModelOptions()
     addition = read_addition(name)
-    kept = addition.options if addition else _infer_options(spec)
+    kept = addition.options if addition else infer_options(spec)
 
     if kept.data and (named.samples or named.example):  # the labels have named the classes
         labelled = replace(
@@ -185,30 +185,3 @@ def _leave_out[Options: msgspec.Struct](kept: Options, fields: Iterable[str]) ->
 def _make_absolute(path: str) -> str:
     is_path = path not in BUILT_IN and os.path.exists(path)
     return os.path.abspath(path) if is_path else path
-
-
-def _infer_options(spec: ModelSpec) -> ModelOptions:
-    """The options of a model from drlctl 0.3.0, which stored only their effects."""
-    values: dict[str, Any] = asdict(spec.reading) | {
-        "prediction_type": spec.prediction_type,
-        "classes": spec.classes,
-        "output": ",".join(spec.own_outputs[index].name for index in spec.reading.outputs),
-        "sampling_rate_hz": spec.sampling_rate_hz,
-        "standardise": spec.standardises_sounds,
-    }
-    if spec.images is not None:
-        values |= asdict(spec.images) | {"size": spec.input.shape[2:]}
-
-    dataset = spec.dataset or ""
-    origins = update_origins(spec.origins)
-    return ModelOptions(
-        settings=Settings(
-            **{name: value for name, value in values.items() if origins.get(name) == OPTION}
-        ),
-        data=dataset if spec.has_labels else "",
-        samples="" if spec.has_labels else dataset,
-        example=spec.example or "",
-        weights=spec.weights or "",
-        has_exits=spec.has_exits,
-        epochs=spec.fit.epochs,
-    )

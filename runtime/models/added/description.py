@@ -11,8 +11,9 @@ from drlctl.runtime.artifacts.manifest import Manifest
 from drlctl.runtime.artifacts.reading import BOXES, CLASS, LABELS, TENSORS
 from drlctl.runtime.host.advice import quote
 from drlctl.runtime.media.images import CROPPING_FITS, ImageSpec
+from drlctl.runtime.models.migrations import update_origins
 from drlctl.runtime.models.spec.preprocessing import NEVER_GUESSED, describe_missing, list_missing
-from drlctl.runtime.models.spec.settings import ASSUMED, update_origins
+from drlctl.runtime.models.spec.settings import ASSUMED
 
 SHOWN_CLASSES = 3
 _FITS = {

@@ -70,9 +70,3 @@ def merge(sources: Sequence[Source]) -> tuple[Settings, dict[str, str]]:
                 values[name] = value
                 origins[name] = origin
     return Settings(**values), origins
-
-
-def update_origins(origins: dict[str, str]) -> dict[str, str]:
-    """Stored origins, under the present names of their settings."""
-    renamed = {"answer": "prediction_type"}
-    return {renamed.get(name, name): origin for name, origin in origins.items()}

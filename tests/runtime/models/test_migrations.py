@@ -1,6 +1,6 @@
 """Tests of a model's stored settings."""
 
-from drlctl.runtime.models.spec.settings import update_origins
+from drlctl.runtime.models.migrations import update_origins
 
 
 def test_stored_origins_get_the_present_names_of_their_settings() -> None:
