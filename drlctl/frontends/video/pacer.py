@@ -160,7 +160,9 @@ class FramePacer:
             self._compute_s = max(outcome.breakdown.compute_s)
             self._computed_at_s = sent_at_s + sum(outcome.breakdown.queue_s) + self._compute_s
             self._slack_s = min(SLACK_SHARE * (outcome.deadline_s - self.service_s), MAX_WAIT_S)
-            wait = self._ignore_spike(sent_at_s, waited_s) / self._find_tolerance_s()
+            queued_s = self._ignore_spike(sent_at_s, waited_s)
+            self._put_off(queued_s)
+            wait = queued_s / self._find_tolerance_s()
             self._adjust_rate(max(wait, SQUEEZED_WAIT) if is_squeezed else wait)
 
         usual_s = self.service_s + self._find_tolerance_s()
@@ -199,6 +201,15 @@ class FramePacer:
         if sent_at_s - self._refused_at_s < 2 * SPIKE_S:
             return waited_s
         return min(other_s for at_s, other_s in self._waits if abs(sent_at_s - at_s) <= SPIKE_S)
+
+    def _put_off(self, queued_s: float) -> None:
+        """A wait for which the SLO has no room earns no tokens, so the next frame follows later.
+
+        That drains a queue at once. The rate alone takes many seconds if responses are rare, and
+        cameras that never see an empty link take its queue for the round trip.
+        """
+        if queued_s > self._slack_s and self._tokens > 0:
+            self._tokens = max(0.0, self._tokens - queued_s * self.rate_per_s)
 
     def _find_tolerance_s(self) -> float:
         at_one_per_s = max(self._slack_s, SERVICE_SHARE * self.service_s, 1e-3)

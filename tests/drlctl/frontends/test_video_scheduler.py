@@ -129,6 +129,21 @@ def test_cameras_share_a_bottleneck_fairly_and_keep_it_busy_without_missing(site
         assert max(camera.waits_s[10:]) < SLO_S
 
 
+@pytest.mark.parametrize(("queue_s", "next_frame"), [(0.1, 9), (0.6, 15)])
+def test_a_wait_beyond_the_slo_puts_off_the_next_frame(queue_s: float, next_frame: int) -> None:
+    """A camera with one frame a second would otherwise feed a long queue for many seconds."""
+    pacer = FramePacer()
+    pacer.rate_per_s = 1.0
+    assert pacer.admit(0, 0.0)
+    assert not any(pacer.admit(number, number / 10) for number in range(1, round(10 * queue_s) + 1))
+
+    breakdown = Breakdown(queue_s=(0.0, queue_s, 0.0))
+    pacer.follow(0, replace(ON_TIME, latency_s=queue_s + 0.05, breakdown=breakdown))
+    pacer.rate_per_s = 1.0
+    later = range(round(10 * queue_s) + 1, 30)
+    assert next(one for one in later if pacer.admit(one, one / 10 + 1e-6)) == next_frame
+
+
 def test_a_camera_whose_first_request_has_waited_long_catches_up() -> None:
     pacer = FramePacer()
     outcome = replace(ON_TIME, latency_s=2.0, breakdown=Breakdown(queue_s=(1.9, 0.0, 0.0)))
