@@ -5,6 +5,7 @@ Its URLs may have passwords, so no error repeats a value.
 
 from __future__ import annotations
 
+import os
 import re
 from pathlib import Path
 from typing import Annotated, Any, NamedTuple
@@ -112,7 +113,7 @@ def _read_camera(path: Path, name: str, table: Any) -> CameraConfig:
     if camera.is_live:
         return camera
 
-    file = path.absolute().parent / camera.source
+    file = _locate(path, camera.source)
     if not file.is_file():
         raise InvalidConfig(
             f"{origin}: its source must be a URL like rtsp://HOST/PATH, a camera like /dev/video0,"
@@ -130,12 +131,17 @@ def _read_receiver(path: Path, name: str, target: Any) -> str:
             _check_url(origin, target)
             return target
         if target.endswith(".jsonl") and not is_stream(target):
-            return str(path.absolute().parent / Path(target).expanduser())
+            return str(_locate(path, target))
 
     raise InvalidConfig(
         f"{origin}: expected a URL with mqtt://, mqtts://, http:// or https://, a file that ends in"
         f' .jsonl, or "{STDOUT}" for standard output'
     )
+
+
+def _locate(path: Path, name: str) -> Path:
+    """The file that the configuration at `path` names."""
+    return path.absolute().parent / os.path.expanduser(name)  # Path's raises for an unknown user
 
 
 def get_scheme(target: str) -> str:

@@ -16,7 +16,7 @@ class LineWriter:
     """Appends to a file. It opens the file for each line, so the file can be rotated at any time.
 
     Args:
-        file: A path or a descriptor.
+        file: A path, whose folder is made if it is missing, or a descriptor.
         on_broken_pipe: Called when the reader of a pipe has gone.
     """
 
@@ -40,6 +40,8 @@ class LineWriter:
         return bool(lines)
 
     def _write(self, rest: bytes) -> None:
+        if isinstance(self._file, Path):
+            self._file.parent.mkdir(parents=True, exist_ok=True)
         with open(self._file, "ab", buffering=0, closefd=isinstance(self._file, Path)) as file:
             while rest:
                 rest = rest[os.write(file.fileno(), rest) :]

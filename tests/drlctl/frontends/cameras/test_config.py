@@ -23,6 +23,18 @@ def test_paths_are_relative_to_the_file(tmp_path: Path) -> None:
     assert config.files == [tmp_path / "a.jsonl"]
 
 
+def test_paths_may_begin_with_the_home_folder(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv("HOME", str(tmp_path))
+    (tmp_path / "a.mp4").touch()
+    file = tmp_path / "cameras.toml"
+    file.write_text('cameras.old.source = "~/a.mp4"\nreceivers.log = "~/a.jsonl"')
+    config = load_cameras(file)
+    assert config.cameras["old"].source == str(tmp_path / "a.mp4")
+    assert config.files == [tmp_path / "a.jsonl"]
+
+
 @pytest.mark.parametrize(
     ("text", "problem"),
     [
@@ -32,6 +44,7 @@ def test_paths_are_relative_to_the_file(tmp_path: Path) -> None:
         ('cameras.door = "rtsp://admin:s3cret@door"', "a table with a source"),
         ('cameras.door.source = ["rtsp://admin:s3cret@door"]', "a table with a source"),
         ('cameras.door.source = "admin:s3cret@door/live"', "must be a URL"),
+        ('cameras.door.source = "~s3cret/a.mp4"', "must be a URL"),
         ('cameras."a/b".source = "rtsp://door"', "MQTT topics"),
         (DOOR + "cameras.door.fps = 0", "fps"),
         (DOOR + 'cameras.door.password = "s3cret"', "unknown field `password`"),

@@ -98,6 +98,12 @@ def test_a_blocked_pipe_is_slow_and_every_result_is_sent_or_counted(
     assert "receiver it has lost results" in caplog.text
 
 
+def test_a_file_gets_its_folder(tmp_path: Path) -> None:
+    file = tmp_path / "results" / "a.jsonl"
+    LineWriter(file).send([line(1)])
+    assert file.read_text() == "1\n"
+
+
 def test_a_file_may_be_rotated_and_a_full_disk_spoils_one_line(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
