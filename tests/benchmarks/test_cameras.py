@@ -12,7 +12,7 @@ av = pytest.importorskip("av")
 from benchmarks.serving.cameras import __main__ as cameras  # noqa: E402
 from benchmarks.serving.cameras.capacity import count_cameras  # noqa: E402
 from benchmarks.serving.cameras.footage import NUM_FRAMES, Camera, deal_clips, film  # noqa: E402
-from benchmarks.serving.cameras.scores import NO_OBJECTS, Answer, score  # noqa: E402
+from benchmarks.serving.cameras.scores import NO_OBJECTS, Answer, Reference, score  # noqa: E402
 from benchmarks.serving.cameras.simulated import Limit, World  # noqa: E402
 from drlctl.runtime.media.images import Frame  # noqa: E402
 
@@ -20,6 +20,7 @@ PERSON = np.float32([[10, 10, 30, 50, 0, 0.9]])
 FRAMES = range(20, 40)
 SENT_AT_S = [frame / 10 for frame in range(NUM_FRAMES)]
 ENTERING = [NO_OBJECTS] * 30 + [PERSON] * (NUM_FRAMES - 30)
+REFERENCE = Reference(ENTERING)
 
 
 def answer(frames, latency_s):
@@ -27,23 +28,23 @@ def answer(frames, latency_s):
 
 
 def test_punctual_answers_are_perfect():
-    scores = score(answer(range(50), 0.25), ENTERING, SENT_AT_S, FRAMES)
+    scores = score(answer(range(50), 0.25), REFERENCE, SENT_AT_S, FRAMES)
     assert scores == (1, 1, 1, [pytest.approx(0.25)])
 
 
 def test_a_late_answer_serves_only_later_frames():
     """After 0.45 s, an answer is on time for the second frame after its own."""
-    scores = score(answer(range(50), 0.45), ENTERING, SENT_AT_S, FRAMES)
+    scores = score(answer(range(50), 0.45), REFERENCE, SENT_AT_S, FRAMES)
     assert scores == (0.9, 0.9, 0, [pytest.approx(0.45)])
 
 
 def test_a_skipped_frame_keeps_the_last_answer():
-    scores = score(answer(range(0, 50, 4), 0.1), ENTERING, SENT_AT_S, FRAMES)
+    scores = score(answer(range(0, 50, 4), 0.1), REFERENCE, SENT_AT_S, FRAMES)
     assert scores == (0.9, 0.9, 0.25, [pytest.approx(0.3)])
 
 
 def test_an_object_that_no_answer_has_is_never_seen():
-    assert score([], ENTERING, SENT_AT_S, FRAMES) == (0.5, 0.5, 0, [math.inf])
+    assert score([], REFERENCE, SENT_AT_S, FRAMES) == (0.5, 0.5, 0, [math.inf])
 
 
 def test_frames_queue_for_the_link_and_the_server():

@@ -101,7 +101,7 @@ def measure(
         for own, recording, camera, span in zip(lines, played, cameras, spans, strict=True)
     ]
     scored = [
-        (line, recording.reference[line.answer.frame % NUM_FRAMES])
+        (line, recording.reference.objects[line.answer.frame % NUM_FRAMES])
         for own, recording, span in zip(lines, played, spans, strict=True)
         for line in own
         if line.answer.frame in span

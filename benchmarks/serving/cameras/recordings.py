@@ -11,6 +11,7 @@ from PIL import Image
 
 from benchmarks.serving.cameras.detector import Detector, fit_input
 from benchmarks.serving.cameras.footage import film, list_packet_bytes, read_pixels
+from benchmarks.serving.cameras.scores import Reference
 
 SAMPLE_STRIDE = 10
 """One in so many frames becomes a sample for `drlctl models add`."""
@@ -32,7 +33,7 @@ class Recording:
         with av.open(self.footage) as footage:
             decoder = footage.streams.video[0].codec_context
             self.size = decoder.width, decoder.height
-        self.reference = self.detect("exact", map(fit_input, read_pixels(self.footage)))
+        self.reference = Reference(self.detect("exact", map(fit_input, read_pixels(self.footage))))
 
     def detect(self, name: str, inputs: Iterable[np.ndarray]) -> list[np.ndarray]:
         """The objects of each input. They are kept under this name."""

@@ -76,7 +76,7 @@ class Replay:
 
     def _detect_all(self, codec: str) -> list[np.ndarray]:
         if codec == "camera":
-            return self.recording.reference
+            return self.recording.reference.objects
         return self.recording.detect(codec, self._receive(codec))
 
     def get_objects(self, codec: str, frame: int) -> np.ndarray:

@@ -46,29 +46,40 @@ class Scores(NamedTuple):
     """For each new object, from its first frame until an answer has it; infinite if none has."""
 
 
+class Reference:
+    """The objects of each frame of some footage. Simulations repeat many questions about them."""
+
+    def __init__(self, objects: list[np.ndarray]) -> None:
+        self.objects = objects
+        self.new_tracks = [_find_new_tracks(objects, frame) for frame in range(len(objects))]
+        self._f1s: dict[tuple[int, bytes], tuple[float, float]] = {}
+
+    def compute_f1s(self, frame: int, found: np.ndarray) -> tuple[float, float]:
+        """The F1 and the strict F1 of the objects that were found in a frame."""
+        key = frame, found.tobytes()
+        if key not in self._f1s:
+            expected = self.objects[frame]
+            self._f1s[key] = compute_f1(found, expected, SURE), compute_f1(found, expected, 0)
+        return self._f1s[key]
+
+
 def score(
-    answers: Sequence[Answer],
-    reference: Sequence[np.ndarray],
-    sent_at_s: Sequence[float],
-    frames: range,
+    answers: Sequence[Answer], reference: Reference, sent_at_s: Sequence[float], frames: range
 ) -> Scores:
-    """Score one camera's `frames`. `reference` has the objects of each frame of its footage."""
+    """Score one camera's `frames`."""
     by_frame = {answer.frame: answer for answer in answers}
     scored = [frame for frame in frames if frame % NUM_FRAMES >= FIRST_SCORED]
     rows = []
     for frame in scored:
         newest = _find_newest(by_frame, frame, sent_at_s[frame] + SLO_S)
         objects = NO_OBJECTS if newest is None else newest.objects
-        expected = reference[frame % NUM_FRAMES]
         is_on_time = newest is not None and newest.frame == frame
-        rows.append(
-            (compute_f1(objects, expected, SURE), compute_f1(objects, expected, 0), is_on_time)
-        )
+        rows.append((*reference.compute_f1s(frame % NUM_FRAMES, objects), is_on_time))
 
     delays_s = [
         _find_first_sight_s(by_frame, frame, track) - sent_at_s[frame]
         for frame in scored
-        for track in find_new_tracks(reference, frame % NUM_FRAMES)
+        for track in reference.new_tracks[frame % NUM_FRAMES]
     ]
     f1, strict_f1, on_time_share = np.mean(rows, axis=0).tolist()
     return Scores(f1, strict_f1, on_time_share, delays_s)
@@ -79,7 +90,7 @@ def _find_newest(by_frame: dict[int, Answer], frame: int, due_at_s: float) -> An
     return next((answer for answer in earlier if answer.arrived_at_s <= due_at_s), None)
 
 
-def find_new_tracks(reference: Sequence[np.ndarray], frame: int) -> list[list[np.ndarray]]:
+def _find_new_tracks(reference: Sequence[np.ndarray], frame: int) -> list[list[np.ndarray]]:
     """For each object that is new in this frame, its row [1, 6] in this and the next frames."""
     before = np.vstack([NO_OBJECTS, *reference[max(0, frame - TRACK_FRAMES) : frame]])
     is_new = compute_overlaps(reference[frame], before).max(axis=1, initial=0) < TRACK_IOU

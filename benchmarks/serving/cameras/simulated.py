@@ -2,6 +2,9 @@
 
 Both serve in the order of arrival, and a message costs no CPU time. drlctl's cameras run its real
 frame scheduler, but with one fixed codec and without its nodes.
+
+The cameras begin at different frames of their loops. Otherwise all would have their cuts and key
+frames at once, which unrelated cameras do not, and which handicaps a fixed frame skip.
 """
 
 from __future__ import annotations
@@ -25,8 +28,8 @@ from drlctl.runtime.messages.requests import MAX_CARRY_CREDITS
 ROUND_TRIP_S = 0.04
 HEADER_BYTES = 350
 """For a message, its encryption and TCP."""
-SCORED = range(100, 100 + NUM_FRAMES)
-NUM_PLAYED = SCORED.stop + FRAMES_PER_S
+WARM_UP_FRAMES = 100
+NUM_PLAYED = WARM_UP_FRAMES + NUM_FRAMES + FRAMES_PER_S
 
 
 class Limit(NamedTuple):
@@ -112,20 +115,20 @@ class _Skipper:
         self._world = world
         self._replay = replay
         self._index = index
-        self._frames_at_s: list[float] = []
+        self._frames_at_s: dict[int, float] = {}
         self._back_at_s: dict[int, float] = {}
 
     def add_frame(self, frame: int) -> None:
         now_s = self._world.now_s
-        self._frames_at_s.append(now_s)
+        self._frames_at_s[frame] = now_s
         codec, skip = self._rival.codec, self._rival.skip
-        if (frame + self._index) % skip == 0:
+        if (len(self._frames_at_s) + self._index) % skip == 0:
             num_bytes = self._replay.list_bytes(codec, skip)[frame % NUM_FRAMES // skip]
             self._back_at_s[frame] = now_s + self._world.offload(num_bytes).latency_s
 
     def list_answers(self) -> list[Answer]:
         answers = []
-        for frame, at_s in enumerate(self._frames_at_s):
+        for frame, at_s in self._frames_at_s.items():
             back = [sent for sent, back_s in self._back_at_s.items() if back_s <= at_s + SLO_S]
             if not back:
                 continue
@@ -154,7 +157,7 @@ class _Scheduler:
         self._replay = replay
         self._scheduler = FrameScheduler()
         self._encode = None if codec == "camera" else replay.open_encoder(codec)
-        self._last_sent = -1
+        self._last_sent: int | None = None
         self._last_detected: int | None = None
         self._answers: list[Answer] = []
 
@@ -170,7 +173,7 @@ class _Scheduler:
         if self._encode is not None:
             return len(self._encode(frame))
 
-        unsent = range(self._last_sent + 1, frame + 1)
+        unsent = range(frame if self._last_sent is None else self._last_sent + 1, frame + 1)
         self._last_sent = frame
         return sum(self._replay.recording.packet_bytes[each % NUM_FRAMES] for each in unsent)
 
@@ -209,13 +212,18 @@ def _run(limit: Limit, make_sender: MakeSender, replays: Sequence[Replay]) -> li
     cameras = []
     for index, replay in enumerate(replays):
         sender = make_sender(world, replay, index)
-        frames_at_s = [(frame + index / len(replays)) / FRAMES_PER_S for frame in range(NUM_PLAYED)]
-        for frame, at_s in enumerate(frames_at_s):
-            world.call_at(at_s, partial(sender.add_frame, frame))
-        cameras.append((sender, replay.recording.reference, frames_at_s))
+        phase = index / len(replays)
+        first = int(phase * NUM_FRAMES)
+        played = range(first, first + NUM_PLAYED)
+        frames_at_s = [(frame - first + phase) / FRAMES_PER_S for frame in range(played.stop)]
+        for frame in played:
+            world.call_at(frames_at_s[frame], partial(sender.add_frame, frame))
+
+        scored = played[WARM_UP_FRAMES:][:NUM_FRAMES]
+        cameras.append((sender, replay.recording.reference, frames_at_s, scored))
 
     world.run()
     return [
-        score(sender.list_answers(), reference, frames_at_s, SCORED)
-        for sender, reference, frames_at_s in cameras
+        score(sender.list_answers(), reference, frames_at_s, scored)
+        for sender, reference, frames_at_s, scored in cameras
     ]
