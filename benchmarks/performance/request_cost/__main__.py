@@ -23,7 +23,7 @@ from typing import NamedTuple
 
 from benchmarks.performance.request_cost.inputs import write_models
 from benchmarks.performance.request_cost.load import Load, play
-from benchmarks.performance.request_cost.servers import SLO_S, Launcher, Server, limit_cpu
+from benchmarks.performance.request_cost.servers import SLO_S, Server, ServerStarter, limit_cpu
 from benchmarks.tables import ROOT, Recorder
 
 QUOTA_SHARE = 0.25
@@ -134,14 +134,14 @@ def main() -> None:
     with ExitStack() as stack:
         work = Path(stack.enter_context(tempfile.TemporaryDirectory()))
         write_models(work)
-        launcher = Launcher(stack, work)
-        checkouts = {given.baseline: launcher.check_out(given.baseline)} if given.baseline else {}
-        sites = [launcher.start_site(*each) for each in (checkouts | {"drlctl": ROOT}).items()]
+        starter = ServerStarter(stack, work)
+        checkouts = {given.baseline: starter.check_out(given.baseline)} if given.baseline else {}
+        sites = [starter.start_site(*each) for each in (checkouts | {"drlctl": ROOT}).items()]
         offloading, local = map(list, zip(*sites, strict=True))
         if shutil.which("haproxy"):
-            offloading.append(launcher.start_haproxy())
+            offloading.append(starter.start_haproxy())
         if given.kserve:
-            local.append(launcher.start_kserve(given.kserve))
+            local.append(starter.start_kserve(given.kserve))
 
         compare_costs(recorder, {True: offloading, False: local}, given.rounds, given.seconds)
         if given.quota:

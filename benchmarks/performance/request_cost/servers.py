@@ -73,7 +73,7 @@ class Server(NamedTuple):
         return {machine: sum(map(read_cpu_s, pids)) for machine, pids in self.pids.items()}
 
 
-class Launcher:
+class ServerStarter:
     """Starts servers with the models in the folder `work`. `stack` ends them."""
 
     def __init__(self, stack: ExitStack, work: Path) -> None:

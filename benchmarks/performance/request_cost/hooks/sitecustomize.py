@@ -2,10 +2,13 @@
 
 It acts in each process that has this folder in its PYTHONPATH. Unlike an emulated slowdown, it
 leaves the device's event loop as it is on a real site.
+
+It also provides `os.memfd_create`, which version 0.4.0 needs, and portable builds of Python lack.
 """
 
 from __future__ import annotations
 
+import ctypes
 import os
 from typing import Any
 
@@ -23,5 +26,7 @@ def slow_down(sleep_s: float) -> None:
     Engine.run = run_slowly  # type: ignore[method-assign, assignment]
 
 
-if __name__ == "sitecustomize" and "MODEL_SLEEP_S" in os.environ:
-    slow_down(float(os.environ["MODEL_SLEEP_S"]))
+if __name__ == "sitecustomize":
+    vars(os)["memfd_create"] = lambda name: ctypes.CDLL(None).memfd_create(name.encode(), 0)
+    if "MODEL_SLEEP_S" in os.environ:
+        slow_down(float(os.environ["MODEL_SLEEP_S"]))
