@@ -118,7 +118,7 @@ class GoalView(msgspec.Struct, frozen=True, array_like=True):
     note: Annotated[str, msgspec.Meta(max_length=MAX_NOTE_CHARS)] = ""
     audits: Annotated[tuple[AuditView, ...], msgspec.Meta(max_length=MAX_AUDIT_VIEWS)] = ()
     has_data: bool = True
-    """False for an SLO without requests. Its state is then `met`, which older versions can read."""
+    """False for an SLO without requests. Its state is then `met`."""
 
     def describe(self, device: str) -> str:
         """A sentence with the goal's state and figures on this device."""
@@ -157,10 +157,7 @@ class GoalSummary(msgspec.Struct, frozen=True):
     worst: GoalView
     """The goal's state on `device`, which is the worst device."""
     num_devices: dict[GoalState, Count]
-    """The states that any device is in. Devices without data are in no state.
-
-    Version 0.3.0 would describe a count of 0 as "-1 more".
-    """
+    """The states that any device is in. Devices without data are in no state."""
 
     def describe(self) -> str:
         """A sentence with the state of the worst device."""

@@ -185,7 +185,7 @@ class Submit(Tagged, kw_only=True):
     exact: bool = False
     """Use no lossy technique, whatever the owner allows. It implies `fresh`."""
     omitted: OmittedOutputs = ()
-    """The outputs that the client does not need. An older node sends them all the same."""
+    """The outputs that the client does not need."""
     confirms: bool = False
     """Whether the client sends a Confirmation if the outcome asks for one."""
     clock: int = 0

@@ -366,7 +366,7 @@ class Join(Routed, kw_only=True):
     is_busy: bool = False
     """Whether the client works on a call, or tensors are in transit."""
     progress: Count = 0
-    """A counter that rises while the client's work advances. Version 0.3.0 always sends 0."""
+    """A counter that rises while the client's work advances."""
 
 
 class Round(Tagged, kw_only=True, omit_defaults=True):

@@ -44,7 +44,7 @@ from drlctl.runtime.core.request import Attempt
 from drlctl.runtime.errors import InvalidInput, MalformedMessage
 from drlctl.runtime.inference.audit_log import AuditLog
 from drlctl.runtime.inference.boxes import are_objects, drop_duplicates
-from drlctl.runtime.inference.predictions import find_best_class, omit_outputs
+from drlctl.runtime.inference.predictions import find_best_class
 from drlctl.runtime.inference.quality import KINDS, make_prediction_kind
 from drlctl.runtime.messages import TIERS, Decision, make_local_id
 from drlctl.runtime.messages.common import LossLevel
@@ -394,8 +394,7 @@ def _summarise(request: DeviceRequest, outputs: Payload) -> _Summary | None:
         KINDS[manifest.prediction_type] if request.wants_objects else make_prediction_kind(manifest)
     )
     try:
-        # An older server sends all.
-        tensors = omit_outputs(unpack(outputs).tensors, request.omitted)
+        tensors = unpack(outputs).tensors
         if request.wants_objects == "all" and are_objects(tensors):
             tensors = [drop_duplicates(tensors[0], manifest.reading.max_overlap)]
         batch = request.payload.specs[0].shape[:1]  # (number of rows,), or () for a scalar
