@@ -97,7 +97,7 @@ class Precedents:
 
         kind = self._classify(request)
         last = self._by_kind.pop(kind, None)
-        if not self._may_be_followed(request, request.observation):
+        if first.plan.losses or not self._may_be_followed(request, request.observation):
             return
 
         if len(self._by_kind) >= MAX_KINDS:

@@ -17,6 +17,7 @@ from tests.support.core.machines import (
     computed,
     hear_from_upstream,
     make_device,
+    open_manifest,
     received,
     sent,
     submit,
@@ -93,6 +94,15 @@ def test_another_decision_begins_a_new_streak() -> None:
     assert site.is_decided_anew()
     site.policy.decision = ON_DEVICE
     assert all(site.is_decided_anew() for _ in range(MIN_STREAK))
+
+
+def test_a_lossy_decision_is_not_repeated_even_if_its_responses_were_exact() -> None:
+    """The owner may forbid early exits at any time, and only the policy's step checks that."""
+    site = Site(manifest=open_manifest())
+    site.at_s += KEEP_S
+    site.policy.decision = replace(ON_DEVICE, early_exit=True)
+    assert all(site.is_decided_anew() for _ in range(MIN_STREAK + 1))
+    assert (site.outcome.decision.early_exit, site.outcome.losses) == (True, "")
 
 
 def test_a_request_that_would_queue_is_decided() -> None:
