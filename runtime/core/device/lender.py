@@ -145,6 +145,8 @@ class Lender(ServerMachine):
         for request in list(self._requests.values()):
             if not names or (request.key_name and request.key_name not in names):
                 self._cancel(request, at_s)
+        if not names:  # the device no longer calls `review`, which would end this timer
+            self._reopens_at_s = math.inf
 
     # ------------------------------------------------------------ accepting
 

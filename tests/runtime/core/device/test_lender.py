@@ -188,3 +188,15 @@ def test_only_present_neighbours_are_served() -> None:
     assert CancelRun(0) in device.handle(NeighboursNamed(addresses={}, at_s=1.01))
     assert not sent(finish(device, run, 1.0, 1.03), "down")
     assert not borrow(device, 1.1)
+
+
+def test_no_timer_of_the_lender_outlives_the_last_neighbour() -> None:
+    device = make_lender()
+    device.handle(from_neighbour(received(Ping(sequence=1), at_s=0.9)))
+    finish(device, find_run(device.handle(submit(0, 1.0, LOCAL))), 1.0, 1.031)
+    device.handle(submit(1, 1.04, LOCAL))
+    assert device.lender.next_tick_at_s == pytest.approx(1.09)
+
+    device.handle(NeighboursNamed(addresses={}, at_s=1.05))
+    device.handle(Tick(at_s=1.1))
+    assert device.next_tick_at_s > 1.1
