@@ -84,7 +84,7 @@ DEFAULT_LIMITS = RequestLimits()
 
 
 class _OldCascade(msgspec.Struct):
-    """The field with which a controller of version 0.3.0 switches cascades on."""
+    """The field that switches cascades on in the limits that version 0.3.0 has stored."""
 
     cascade_below: float = 0.0
 

@@ -194,7 +194,7 @@ class ServerMachine:
     def _decode(self, request: ServerRequest) -> Failed | None:
         """Have a request's packets decoded, or return why not."""
         node = self.node
-        if not node.spec.has_video or node.spec.tier == "device":  # a neighbour offers none either
+        if not node.spec.has_video:
             return Failed(
                 "overload", f"the {node.spec.tier} has no decoder", video_fault="unusable"
             )

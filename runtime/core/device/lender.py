@@ -35,6 +35,7 @@ from drlctl.runtime.core.peers.table import Peers
 from drlctl.runtime.core.request import Attempt, Failed, Request, Response
 from drlctl.runtime.core.server import ServerMachine, ServerRequest
 from drlctl.runtime.messages import Receipt, Work
+from drlctl.runtime.transport.codecs import is_for_video
 
 # The tuning constants are judgements, and do not come from measurements.
 ACTIVE_S = 2.0
@@ -64,6 +65,7 @@ UNASKED = -(1 << 50)
 NEEDED_HERE = Failed("overload", "the neighbour needs its workers for its own requests")
 CLOSED = Failed("overload", "the neighbour is stopping, sick, or short of energy or traffic")
 NOT_PREEMPTIBLE = Failed("overload", "the neighbour's accelerator cannot interrupt so long a job")
+NO_DECODER = Failed("overload", "a neighbour has no decoder for video", video_fault="unusable")
 
 
 class Lender(ServerMachine):
@@ -154,6 +156,8 @@ class Lender(ServerMachine):
         """The request of a Work message, as late work that ends at its sender's deadline."""
         # A neighbour does not keep a new episode from resetting the device.
         self.node.clients.find(event.peer, work.client).asked_at_s = -math.inf
+        if is_for_video(work.decision.codec):
+            return NO_DECODER
         request = super()._build(request_id, event, work)
         if isinstance(request, Failed):
             return request

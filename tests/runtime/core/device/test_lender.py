@@ -172,6 +172,14 @@ def test_a_neighbour_is_offered_no_video_decoder() -> None:
     assert not pong.nodes[0].has_video
 
 
+def test_the_packets_of_a_video_are_refused() -> None:
+    event = from_neighbour(work(1, 1.0, (0, 3), 0))
+    assert isinstance(event.message, Work)
+    message = replace(event.message, decision=replace(event.message.decision, codec="camera"))
+    out = make_lender().handle(replace(event, message=message))
+    assert "no decoder" in find_refusal(out)
+
+
 def test_an_offload_with_a_video_codec_has_a_time_on_a_neighbour() -> None:
     hosted = HostedModels([tiny_manifest()]).find("tiny")
     plain = decision((0, 3))
