@@ -32,6 +32,7 @@ from drlctl.runtime.errors import InvalidConfig, InvalidDecision, InvalidProfile
 from drlctl.runtime.host.advice import quote
 from drlctl.runtime.messages import TIERS, Tier
 from drlctl.runtime.profiling.profile import Machine, Profile
+from drlctl.runtime.transport.codecs.video import CAMERA
 
 
 class ProfiledScenario(NamedTuple):
@@ -80,7 +81,8 @@ def adopt_image_codecs(scenario: Scenario, evidence: dict[str, Evidence] | None)
     if scenario.codecs != DEFAULT_CODECS or FINE_WEBP not in chosen:
         return scenario
     named = (codec for codec in DEFAULT_CODECS if codec in scenario.lossy.named)
-    return replace(scenario, codecs=tuple(dict.fromkeys((*chosen, *named))))
+    # The default allows a camera's own packets, and any other list has to name them.
+    return replace(scenario, codecs=tuple(dict.fromkeys((*chosen, *named, CAMERA))))
 
 
 def _choose_background_variant(profile: Profile) -> str:

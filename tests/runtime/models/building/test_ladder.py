@@ -72,10 +72,12 @@ def test_a_model_has_the_codecs_that_its_build_has_tested() -> None:
 
 def test_a_scenario_with_the_default_codecs_gets_those_of_the_model() -> None:
     def adopt(evidence: dict[str, Evidence], *settings: str) -> tuple[str, ...]:
-        return adopt_image_codecs(load_scenario("camera", settings=settings), evidence).codecs
+        scenario = adopt_image_codecs(load_scenario("camera", settings=settings), evidence)
+        return scenario.techniques.image_codecs
 
     newer = {"webp75": measured(0.8)}
     assert adopt(newer) == ("jpeg75", "webp75", "webp30")
+    assert not adopt_image_codecs(load_scenario("camera"), newer).forbids_camera
     assert adopt(newer, 'lossy.always=["jpeg20"]') == ("jpeg75", "webp75", "webp30", "jpeg20")
     assert adopt(newer, 'codecs=["jpeg75"]') == ("jpeg75",)
     assert adopt({"jpeg75": measured(0.75)}) == DEFAULT_CODECS
