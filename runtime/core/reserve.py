@@ -10,6 +10,7 @@ An uninsured one gets a backup when its offload is at risk, if there is time lef
 
 No time is kept for requests that have yet to come. If a burst overbooks the reserve, slower rungs
 are preempted. If that is not enough, the requests with the likeliest offloads give up their claims.
+A new request also preempts the slow backup of an offload that will probably be on time.
 
 These are pure functions, which the compiled simulator compiles too. device/safety_net.py collects
 their arguments. Claims are always in the order of their deadlines. The constants were chosen with
@@ -65,6 +66,11 @@ LATENCY_SPREAD = 0.2
 """The scale of the error in the logarithm of an offload's expected latency."""
 OVERDUE_CHANCE = 0.2
 """The highest chance that an overdue offload is still on time."""
+YIELDING_CHANCE = 0.5
+"""A backup gives way to a new request if its offload has at least this chance of being on time.
+
+That request may need the worker to encode its input, or for a better rung.
+"""
 PRICE_SHARE = 0.9
 """The price of the device's time, as a share of what the best rung gains with it.
 
@@ -224,11 +230,13 @@ def should_preempt(
 ) -> bool:
     """Whether a job on the device gives way to a new request, which would wait `wait_s` for it.
 
-    It does if it would take the reserve, and its own fastest rung would end sooner.
+    It does if it would take the reserve, or if it backs up an offload that will probably be on
+    time. In both cases, its own fastest rung must end sooner than the job would.
     """
-    if at_s + wait_s <= find_last_start_s(claims, NO_CLAIM, num_workers):
-        return False
-    return at_s + RUNG_FACTOR * job.reserve_s < job.done_at_s
+    takes_reserve = at_s + wait_s > find_last_start_s(claims, NO_CLAIM, num_workers)
+    may_be_needless = estimate_chance(job, at_s) >= YIELDING_CHANCE
+    can_end_sooner = at_s + RUNG_FACTOR * job.reserve_s < job.done_at_s
+    return (takes_reserve or may_be_needless) and can_end_sooner
 
 
 def estimate_chance(claim: Claim, at_s: float) -> float:

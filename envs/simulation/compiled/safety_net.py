@@ -54,7 +54,7 @@ def insure(sim: SimState, request: SimulatedRequest) -> None:
 
 
 def _preempt(sim: SimState, new: SimulatedRequest) -> None:
-    """Cancel the jobs that are in the way of the reserve, and insure their requests again."""
+    """Cancel the jobs that give way to a new request, and insure their requests again."""
     device = sim.devices[new.node]
     place = device.first_open
     while place != NONE:

@@ -93,7 +93,7 @@ class SafetyNet:
         request.claim = claim
 
     def _preempt(self, new: DeviceRequest, at_s: float) -> None:
-        """Cancel the jobs that are in the way of the reserve, and insure their requests again."""
+        """Cancel the jobs that give way to a new request, and insure their requests again."""
         self._jobs = {job: claim for job, claim in self._jobs.items() if job.state in ON_DEVICE}
         for job, claim in sorted(self._jobs.items(), key=lambda each: each[1].finish_by_s):
             wait_s = self._scheduler.estimate_wait_s(new, at_s)

@@ -50,6 +50,18 @@ def test_a_job_gives_way_to_a_burst(wait_s: float, *, expected: bool) -> None:
     assert reserve.should_preempt(burst, job, 1, wait_s, 0.1) == expected
 
 
+@pytest.mark.parametrize(
+    ("chance", "overdue_at_s", "expected"),
+    [(0.9, 0.5, True), (0.3, 0.5, False), (0.9, 0.05, False)],
+)
+def test_the_backup_of_a_likely_offload_gives_way_to_any_new_request(
+    chance: float, overdue_at_s: float, *, expected: bool
+) -> None:
+    job = make_claim(0.0)
+    job.chance, job.overdue_at_s, job.done_at_s = chance, overdue_at_s, 0.4
+    assert reserve.should_preempt([make_claim(0.1)], job, 1, 0.3, 0.1) == expected
+
+
 def test_a_job_goes_on_if_its_fastest_rung_would_end_no_sooner() -> None:
     job = make_claim(0.0)
     job.done_at_s = 0.2
