@@ -15,6 +15,7 @@ from benchmarks.serving.sites.physics import START_S
 from benchmarks.tables import read_table
 from drlctl.runtime.core.machine import NodeMachine
 from drlctl.runtime.messages import Outcome
+from drlctl.runtime.messages.goals import DeviceGoals
 
 pytestmark = pytest.mark.slow
 
@@ -65,6 +66,18 @@ def test_the_privacy_limit_keeps_inputs_from_neighbours() -> None:
         device.limits = replace(device.limits, max_similarity=0.3)
 
     assert not any(each.link_bytes[0] for each in play_one_busy(prepare=limit_privacy))
+
+
+def test_borrowing_keeps_to_the_traffic_budget() -> None:
+    def count_sent_bytes(traffic_bytes: float) -> int:
+        def limit_traffic(nodes: OutageNodes) -> None:
+            device = get_node(nodes, 0)
+            goals = DeviceGoals(degrade=True, traffic_bytes=traffic_bytes, period_s=3600.0)
+            device.limits = replace(device.limits, goals=goals)
+
+        return sum(each.link_bytes[0] for each in play_one_busy(prepare=limit_traffic))
+
+    assert count_sent_bytes(50_000) < 50_000 < count_sent_bytes(1e10)
 
 
 def test_a_neighbour_with_another_version_gets_nothing() -> None:

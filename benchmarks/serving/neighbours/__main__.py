@@ -5,8 +5,8 @@
 
 SIMULATED (cameras.py), with drlctl's real state machines and the pretrained policy. A request fails
 if it is late or lost, or differs from the full model's prediction. A seed takes about 60
-CPU-seconds. Seeds below 100 have been used for development. `--live` runs three joined devices on
-this host instead (live.py).
+CPU-seconds. Seeds below 100, and from 7000 to 7003, have been used for development. `--live` runs
+three joined devices on this host instead (live.py).
 """
 
 from __future__ import annotations
