@@ -93,7 +93,7 @@ lock: $(STAMP)  ## write constraints.txt for the ranges in pyproject.toml; ARGS=
 	  $(BIN)/uv pip compile --quiet --universal --python-version $(PYTHON_VERSION) --all-extras --no-annotate --custom-compile-command 'make lock' \
 	  --output-file constraints.txt $(ARGS) pyproject.toml -
 
-kept: $(STAMP)  ## write this version's messages, model folder, bundle, profile and settings into tests/kept, for the tests of later versions
+kept: $(STAMP)  ## write this version's messages, model folder, bundle, profile, settings and site into tests/kept, for the tests of later versions
 	@$(BIN)/python -m tests.kept
 
 scorecard: $(STAMP)  ## rewrite tests/scorecard/scores.txt, and print how behaviour has changed

@@ -14,10 +14,11 @@ from drlctl.agents.heuristics.pretrained import make_pretrained_policy
 from drlctl.agents.heuristics.queue_price import QueuePrice
 from drlctl.agents.heuristics.tau_rules import TauControl
 from drlctl.agents.policy import BatchPolicy
+from drlctl.agents.tuning.episodes import play_episodes
 from drlctl.envs.cost.model import CostModel
 from drlctl.envs.cost.owner_rules import OwnerRules
 from drlctl.envs.features.encoder import Encoder, Features
-from drlctl.envs.observation_batch import RawState
+from drlctl.envs.observation_batch import FloatArray, RawState
 from drlctl.envs.scenario import Scenario
 from drlctl.envs.simulation.choose import choose_simulator
 from drlctl.runtime.messages import Decision, TauSpec
@@ -74,7 +75,7 @@ class HeldOut:
         """The cost model of the candidates."""
         return self._sim.cost_model
 
-    def costs(self, choose: ActionSelector) -> NDArray[np.float64]:
+    def costs(self, choose: ActionSelector) -> FloatArray:
         """Mean cost per request of each episode, [episodes].
 
         Wrong predictions count by their measured probability.
@@ -85,7 +86,7 @@ class HeldOut:
 
     def evaluate_policy(
         self, policy: BatchPolicy, *, with_job: bool = True, tau: TauControl | None = None
-    ) -> NDArray[np.float64]:
+    ) -> FloatArray:
         """Return the policy's mean cost per request in each episode, [episodes].
 
         Args:
@@ -115,18 +116,14 @@ class HeldOut:
 
     def _run(
         self, act: Callable[[RawState], NDArray[Any]], *, with_job: bool, tau: TauSpec | None = None
-    ) -> NDArray[np.float64]:
+    ) -> FloatArray:
         """Play all episodes with the actions of `act`, and return their mean costs per request."""
-        raw = self._sim.reset(self._seeds, tau)
-        total: NDArray[np.float64] = np.zeros(len(self._seeds))
-        for _ in range(self._sim.num_requests):
-            actions = act(raw)  # [N], or [N, 2] with the index of tau
-            chosen, *tau_rows = np.atleast_2d(actions.T)
-            step = self._sim.step(self._rules.enforce(raw, chosen), *tau_rows)
-            reward = step.reward if with_job else step.reward - step.job_reward
-            total -= reward / self._sim.num_requests
-            raw = step.raw
-        return total
+
+        def act_within_rules(raw: RawState) -> NDArray[Any]:
+            chosen, *tau_rows = np.atleast_2d(act(raw).T)
+            return np.stack([self._rules.enforce(raw, chosen), *tau_rows])
+
+        return play_episodes(self._sim, self._seeds, act_within_rules, with_job=with_job, tau=tau)
 
     def make_varied(self) -> HeldOut:
         """As many new episodes, all with other links and loads than the scenario's."""
@@ -158,7 +155,7 @@ class HeldOut:
         )
 
 
-def is_clearly_less(costs: NDArray[np.float64], others: NDArray[np.float64]) -> bool:
+def is_clearly_less(costs: FloatArray, others: FloatArray) -> bool:
     """Whether `costs` are significantly less than the costs `others` of the same episodes.
 
     The mean difference must exceed two standard errors, and must not round to 0.0%.

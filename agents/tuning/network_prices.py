@@ -13,13 +13,14 @@ from collections.abc import Sequence
 from functools import partial
 
 import numpy as np
+from numpy.typing import NDArray
 
 from drlctl.agents.learned.network import ScoringNetwork, Weights
 from drlctl.agents.tuning.cross_entropy import Effort, search_factors
+from drlctl.agents.tuning.episodes import FactorTrial
 from drlctl.envs.features.encoder import Encoder
-from drlctl.envs.observation_batch import FloatArray
+from drlctl.envs.observation_batch import FloatArray, RawState
 from drlctl.envs.scenario import Scenario
-from drlctl.envs.simulation.choose import choose_simulator
 from drlctl.runtime.host.progress import Progress
 from drlctl.runtime.messages import Decision
 from drlctl.runtime.profiling.profile import Profile
@@ -91,28 +92,17 @@ def _simulate_mean_costs(
 
     The reward of a training job is left out.
     """
-    sim = choose_simulator(scenario)(
-        scenario,
-        profile,
-        len(factors) * len(seeds),
-        decisions=decisions,
-        expected_error=True,
-        pool_size=1,
-    )
-    encoder = Encoder(sim.cost_model)
-    factors_by_env = np.repeat(factors, len(seeds), axis=0).astype(np.float32)
+    trial = FactorTrial(scenario, profile, decisions, len(factors), seeds)
+    encoder = Encoder(trial.cost_model)
+    by_env = trial.repeat_by_env(factors)
 
-    raw = sim.reset(np.tile(seeds, len(factors)))
-    cost = np.zeros(sim.num_envs)
-    for _ in range(sim.num_requests):
+    def choose_cheapest(raw: RawState) -> NDArray[np.int64]:
         features = encoder.encode(raw)
         allowed = features.mask.nonzero()
         envs = allowed[0]
         terms = network.price_features(features.state, features.candidates, features.mask)
         totals = np.full(features.mask.shape, np.inf)
-        totals[allowed] = (terms * factors_by_env[envs]).sum(axis=1)
+        totals[allowed] = (terms * by_env[envs]).sum(axis=1)
+        return totals.argmin(axis=1)
 
-        step = sim.step(totals.argmin(axis=1))
-        cost = cost + step.job_reward - step.reward
-        raw = step.raw
-    return cost.reshape(len(factors), -1).mean(axis=1) / sim.num_requests
+    return trial.play(choose_cheapest)

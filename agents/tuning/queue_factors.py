@@ -22,14 +22,15 @@ from functools import partial
 import msgspec
 import numpy as np
 from msgspec.structs import replace
+from numpy.typing import NDArray
 
 from drlctl.agents.heuristics.queue_price import QueuePrice
 from drlctl.agents.tuning.cross_entropy import Effort, search_factors
+from drlctl.agents.tuning.episodes import FactorTrial
 from drlctl.agents.tuning.goal_prices import fix_prices
 from drlctl.envs.cost.action_set import build_action_set_costs
-from drlctl.envs.observation_batch import FloatArray
+from drlctl.envs.observation_batch import FloatArray, RawState
 from drlctl.envs.scenario import USUAL_QUEUE_FACTORS, FleetFactors, QueueFactors, Scenario
-from drlctl.envs.simulation.choose import choose_simulator
 from drlctl.envs.simulation.supported import list_event_driven_features
 from drlctl.runtime.messages import Decision
 from drlctl.runtime.profiling.profile import Profile
@@ -214,28 +215,12 @@ def simulate_mean_costs(
         seeds: The episodes, which are the same for all sets.
         load_factors: [C, 7] the further factors of the extended heuristic.
     """
-    sim = choose_simulator(scenario)(
-        scenario,
-        profile,
-        len(factors) * len(seeds),
-        decisions=decisions,
-        expected_error=True,
-        pool_size=1,
-    )
-    heuristic = QueuePrice(sim.cost_model, dtype=np.float32)
+    trial = FactorTrial(scenario, profile, decisions, len(factors), seeds)
+    heuristic = QueuePrice(trial.cost_model, dtype=np.float32)
+    by_env = trial.repeat_by_env(factors).T
+    loads_by_env = None if load_factors is None else trial.repeat_by_env(load_factors).T
 
-    def to_columns(rows: FloatArray) -> FloatArray:
-        """A column for each environment. Environment c * len(seeds) + s has row c and seed s."""
-        return np.repeat(rows, len(seeds), axis=0).T.astype(np.float32)
+    def choose_cheapest(raw: RawState) -> NDArray[np.int64]:
+        return heuristic.compute_values(raw, by_env, loads_by_env).argmin(axis=0)
 
-    factors_by_env = to_columns(factors)
-    load_factors_by_env = None if load_factors is None else to_columns(load_factors)
-
-    raw = sim.reset(np.tile(seeds, len(factors)))
-    cost = np.zeros(sim.num_envs)
-    for _ in range(sim.num_requests):
-        values = heuristic.compute_values(raw, factors_by_env, load_factors_by_env)
-        step = sim.step(values.argmin(axis=0))
-        cost = cost + step.job_reward - step.reward
-        raw = step.raw
-    return cost.reshape(len(factors), -1).mean(axis=1) / sim.num_requests
+    return trial.play(choose_cheapest)
