@@ -30,9 +30,7 @@ def format_tuned(heuristic: BatchPolicy) -> str:
         return f"{heuristic.name} {heuristic.decisions[0].label()}"
 
     model = heuristic.cost_model
-    factors: list[object] = [model.queue_factors, model.fleet_factors]
-    if model.load_factors is not None:  # version 0.3.0 reads only the first two
-        factors.append(model.load_factors)
+    factors = _Factors(model.queue_factors, model.fleet_factors, model.load_factors)
     return f"{heuristic.name} {msgspec.json.encode(factors).decode()}"
 
 

@@ -106,6 +106,7 @@ def test_factors_far_from_the_start_are_found() -> None:
     assert costs[0] < 1.02 * costs[1:].min()
 
 
-def test_a_device_of_version_0_3_can_read_the_plain_rule() -> None:
-    text = format_tuned(QueuePrice(build_action_set_costs(*_congested()), "queue-price-tuned"))
-    assert text == "queue-price-tuned [[1.3,0.25,3.0],null]"
+def test_a_stored_rule_without_load_factors_is_the_plain_one() -> None:
+    action_set = build_action_set_costs(*_congested())
+    plain = parse_tuned("queue-price-tuned [[2.0,0.5,3.0],null]", action_set, action_set)
+    assert format_tuned(plain) == "queue-price-tuned [[2.0,0.5,3.0],null,null]"
