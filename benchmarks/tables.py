@@ -1,7 +1,8 @@
 """A benchmark's tables: printed as Markdown, and saved as JSON with the commit that was measured.
 
 Every run saves into a new folder under runs/benchmarks/. To publish a table, copy its file into
-benchmarks/results/, from which `python -m docs.generate` fills the documentation.
+benchmarks/results/, from which `python -m docs.generate` fills the documentation. publish.py does
+both for the tables that are there already.
 """
 
 from __future__ import annotations
@@ -26,6 +27,8 @@ if TYPE_CHECKING:
 ROOT = Path(__file__).parents[1]
 PUBLISHED = ROOT / "benchmarks" / "results"
 RUNS = Path("runs", "benchmarks")
+CODE = (":!benchmarks/results", ":!docs", ":!tests", ":!*.md")
+"""The files on which a measurement may depend, for git. Publishing a table changes none."""
 
 
 class Interval(msgspec.Struct, frozen=True, tag="interval"):
@@ -113,8 +116,7 @@ class Recorder:
     def __init__(self) -> None:
         now = datetime.now(UTC)
         commit = _run_git("rev-parse", "HEAD")
-        # Publishing one table changes these two folders, which must not taint the next run.
-        changes = _run_git("status", "--porcelain", "--", ":!benchmarks/results", ":!docs")
+        changes = _run_git("status", "--porcelain", "--", *CODE)
         self.provenance = Provenance(
             command=shlex.join(["python", *sys.orig_argv[1:]]),
             version=drlctl.__version__,
@@ -132,6 +134,11 @@ class Recorder:
         self._folder.mkdir(parents=True, exist_ok=True)
         print(f"\nSaving to {path}\n{table.format_header()}", flush=True)
         return TableWriter(table, path)
+
+
+def is_present_code(commit: str) -> bool:
+    """Whether the tracked code of this clone equals that of a commit."""
+    return _run_git("diff", "--name-only", commit, "--", *CODE) == ""
 
 
 def read_table(path: Path) -> Table:

@@ -1,0 +1,64 @@
+"""Tests of measuring the published tables again."""
+
+import shlex
+from pathlib import Path
+
+import pytest
+from msgspec.structs import replace
+
+from benchmarks import publish
+from benchmarks.tables import Provenance, Table, read_table
+
+BENCHMARK = """
+import sys
+from pathlib import Path
+from benchmarks.tables import Recorder
+
+recorder = Recorder()
+for name in ("speed", "unpublished"):
+    recorder.start_table(name, "Speed", {"ms": ".1f"}).add(float(Path(sys.argv[1]).read_text()))
+sys.exit(int(sys.argv[2]))
+"""
+OLD = Provenance(command="", version="", commit="old", is_dirty=False, date="", host="")
+
+
+def write_table(folder: Path, name: str, **origin: object) -> None:
+    table = Table("Speed", replace(OLD, **origin), {"ms": ".1f"}, [[9.0]])
+    (folder / f"{name}.json").write_bytes(table.encode())
+
+
+def test_only_tables_of_the_present_code_are_skipped(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(publish, "is_present_code", lambda commit: commit == "new")
+    write_table(tmp_path, "current", command="a", commit="new")
+    write_table(tmp_path, "dirty", command="b", commit="new", is_dirty=True)
+    write_table(tmp_path, "copied", command="b", commit="new", is_transcribed=True)
+    write_table(tmp_path, "old", command="a")
+
+    assert list(publish.list_stale(tmp_path, []).items()) == [
+        ("a", ["old"]),
+        ("b", ["copied", "dirty"]),
+    ]
+    assert publish.list_stale(tmp_path, ["current", "dirty"]) == {"b": ["dirty"]}
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("exit_code", "time_ms"), [(0, 1.5), (1, 9.0)])
+def test_a_table_is_replaced_only_by_a_finished_run(
+    exit_code: int, time_ms: float, tmp_path: Path
+) -> None:
+    inputs, published = tmp_path / "inputs", tmp_path / "results"
+    inputs.mkdir()
+    published.mkdir()
+    (inputs / "TIME").write_text("1.5")
+    write_table(published, "speed")
+
+    command = shlex.join(["python", "-c", BENCHMARK, "TIME", str(exit_code)])
+    missing = publish.measure(command, ["speed", "absent"], inputs, published)
+
+    assert missing == (["speed", "absent"] if exit_code else ["absent"])
+    assert [path.name for path in published.iterdir()] == ["speed.json"]
+    table = read_table(published / "speed.json")
+    assert table.rows == [[time_ms]]
+    assert table.provenance.command == ("" if exit_code else command)
