@@ -119,7 +119,7 @@ def read_frames(source: str) -> Generator[VideoFrame]:
 
 
 def _prepare_track(container: InputContainer, name: str) -> av.VideoStream:
-    """Find the best video track, and limit the size of its frames.
+    """Find the best video track, and set up its decoder.
 
     Raises InvalidDataset if there is none that can be decoded.
     """
@@ -132,6 +132,9 @@ def _prepare_track(container: InputContainer, name: str) -> av.VideoStream:
         raise InvalidDataset(f"{name} has a video track of an unknown codec")
 
     track.codec_context.options = {"max_pixels": str(MAX_PIXELS)}
+    if track.codec_context.name == "h264":
+        # With a thread for each slice, FFmpeg neither conceals nor reports a missing one.
+        track.codec_context.thread_count = 1
     if track.codec_context.color_trc in _HDR_TRANSFERS:
         log_state(
             "the video is HDR, so the model gets washed-out colours; convert it to SDR",

@@ -197,6 +197,18 @@ def test_a_lost_frame_marks_those_that_depend_on_it(line: str) -> None:
     assert damaged == list(range(13, 19))
 
 
+def test_a_lost_slice_is_concealed_and_marks_the_frames_that_depend_on_it() -> None:
+    """Cameras cut a frame into slices, of which UDP may lose one."""
+    file = Path(record("-c:v libx264 -bf 0 -sc_threshold 0 -x264-params slices=2 a.264"))
+    whole = list(read_frames(str(file)))
+    packet = whole[13].coded.packets[-1]
+    file.write_bytes(file.read_bytes().replace(packet, packet[: packet.rindex(b"\0\0\1")]))
+
+    frames = list(read_frames(str(file)))
+    assert [frame.number for frame in frames if frame.is_damaged] == list(range(13, 20))
+    assert np.abs(frames[13].pixels.astype(int) - whole[13].pixels).mean() < 10
+
+
 @pytest.mark.parametrize("codec", ["libx264", "mjpeg"])
 def test_a_hole_in_a_matroska_file_is_reported(codec: str) -> None:
     with av.open(record(f"-c:v {codec} {LARGE} a.mkv")) as container:
