@@ -32,7 +32,8 @@ def main(file, host, port, transports, login=""):
     Gst.init(None)
     factory = GstRtspServer.RTSPMediaFactory()
     packets = f'pushfilesrc location="{file}" ! matroskademux'  # like a camera, it cannot seek
-    factory.set_launch(f"( {packets} ! rtph264pay name=pay0 pt=96 config-interval=-1 )")
+    # With -1, GStreamer 1.22 repeats the parameter sets between the slices of a key frame.
+    factory.set_launch(f"( {packets} ! rtph264pay name=pay0 pt=96 config-interval=1 )")
     if transports == "udp":
         factory.set_protocols(GstRtsp.RTSPLowerTrans.UDP)
 
