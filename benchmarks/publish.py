@@ -41,7 +41,10 @@ def _is_current(origin: Provenance) -> bool:
 
 
 def measure(command: str, names: list[str], inputs: Path, published: Path) -> list[str]:
-    """Run a command, and publish these tables of it. Returns the names of those that it lacks."""
+    """Run a command, and publish these tables of it. Returns the names of those that it lacks.
+
+    A name such as `ladder.student` stands for the command's table `ladder`.
+    """
     folders = [str(inputs), str(Path(sys.executable).parent), *os.get_exec_path()]
     environment = os.environ | {"PATH": os.pathsep.join(folders), "PYTHONPATH": str(ROOT)}
     earlier = set((inputs / RUNS).glob("*/*.json"))
@@ -49,9 +52,13 @@ def measure(command: str, names: list[str], inputs: Path, published: Path) -> li
         return names  # its tables may lack rows
 
     made = {path.stem: path for path in set((inputs / RUNS).glob("*/*.json")) - earlier}
-    for name in made.keys() & names:
-        shutil.copy(made[name], published)
-    return [name for name in names if name not in made]
+    missing = []
+    for name in names:
+        if path := made.get(name.partition(".")[0]):
+            shutil.copy(path, published / f"{name}.json")
+        else:
+            missing.append(name)
+    return missing
 
 
 def main() -> None:

@@ -52,13 +52,13 @@ def test_a_table_is_replaced_only_by_a_finished_run(
     inputs.mkdir()
     published.mkdir()
     (inputs / "TIME").write_text("1.5")
-    write_table(published, "speed")
+    write_table(published, "speed.fast")
 
     command = shlex.join(["python", "-c", BENCHMARK, "TIME", str(exit_code)])
-    missing = publish.measure(command, ["speed", "absent"], inputs, published)
+    missing = publish.measure(command, ["speed.fast", "absent"], inputs, published)
 
-    assert missing == (["speed", "absent"] if exit_code else ["absent"])
-    assert [path.name for path in published.iterdir()] == ["speed.json"]
-    table = read_table(published / "speed.json")
+    assert missing == (["speed.fast", "absent"] if exit_code else ["absent"])
+    assert [path.name for path in published.iterdir()] == ["speed.fast.json"]
+    table = read_table(published / "speed.fast.json")
     assert table.rows == [[time_ms]]
     assert table.provenance.command == ("" if exit_code else command)
