@@ -5,7 +5,7 @@
 
 SIMULATED (cameras.py), with drlctl's real state machines and the pretrained policy. A request fails
 if it is late or lost, or differs from the full model's prediction. A seed takes about 60
-CPU-seconds. Seeds below 100, and from 7000 to 7003, have been used for development. `--live` runs
+CPU-seconds. Seeds below 100, and from 7000 to 8003, have been used for development. `--live` runs
 three joined devices on this host instead (live.py).
 """
 
