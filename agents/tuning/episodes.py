@@ -27,13 +27,13 @@ def play_episodes(
     *,
     with_job: bool = False,
     tau: TauSpec | None = None,
-) -> FloatArray:
+) -> NDArray[np.float64]:
     """The mean cost per request in each episode, [N].
 
     `with_job` subtracts the reward for a training job's progress, and `tau` is that job's rule.
     """
     raw = sim.reset(seeds, tau)
-    cost = np.zeros(sim.num_envs)
+    cost: NDArray[np.float64] = np.zeros(sim.num_envs)
     for _ in range(sim.num_requests):
         step = sim.step(*np.atleast_2d(act(raw)))
         cost = cost - step.reward if with_job else cost + step.job_reward - step.reward

@@ -18,7 +18,7 @@ from drlctl.agents.tuning.episodes import play_episodes
 from drlctl.envs.cost.model import CostModel
 from drlctl.envs.cost.owner_rules import OwnerRules
 from drlctl.envs.features.encoder import Encoder, Features
-from drlctl.envs.observation_batch import FloatArray, RawState
+from drlctl.envs.observation_batch import RawState
 from drlctl.envs.scenario import Scenario
 from drlctl.envs.simulation.choose import choose_simulator
 from drlctl.runtime.messages import Decision, TauSpec
@@ -75,7 +75,7 @@ class HeldOut:
         """The cost model of the candidates."""
         return self._sim.cost_model
 
-    def costs(self, choose: ActionSelector) -> FloatArray:
+    def costs(self, choose: ActionSelector) -> NDArray[np.float64]:
         """Mean cost per request of each episode, [episodes].
 
         Wrong predictions count by their measured probability.
@@ -86,7 +86,7 @@ class HeldOut:
 
     def evaluate_policy(
         self, policy: BatchPolicy, *, with_job: bool = True, tau: TauControl | None = None
-    ) -> FloatArray:
+    ) -> NDArray[np.float64]:
         """Return the policy's mean cost per request in each episode, [episodes].
 
         Args:
@@ -116,7 +116,7 @@ class HeldOut:
 
     def _run(
         self, act: Callable[[RawState], NDArray[Any]], *, with_job: bool, tau: TauSpec | None = None
-    ) -> FloatArray:
+    ) -> NDArray[np.float64]:
         """Play all episodes with the actions of `act`, and return their mean costs per request."""
 
         def act_within_rules(raw: RawState) -> NDArray[Any]:
@@ -155,7 +155,7 @@ class HeldOut:
         )
 
 
-def is_clearly_less(costs: FloatArray, others: FloatArray) -> bool:
+def is_clearly_less(costs: NDArray[np.float64], others: NDArray[np.float64]) -> bool:
     """Whether `costs` are significantly less than the costs `others` of the same episodes.
 
     The mean difference must exceed two standard errors, and must not round to 0.0%.
