@@ -18,6 +18,8 @@ from benchmarks.performance.forms.cases import (
 )
 
 ADDRESS = "127.0.0.1:8000"
+OPENER = urllib.request.build_opener(urllib.request.ProxyHandler({}))
+"""Making one loads all certificates, which takes longer than a small request."""
 
 Send = Callable[[], np.ndarray | None]
 """Sends a request and returns its output, or None if a session has computed the request itself."""
@@ -40,8 +42,7 @@ def post(case: Case, *, as_json: bool = False) -> np.ndarray:
 
     query = "" if case.model == "segmenter" else "?tensors=true"
     url = f"http://{ADDRESS}/v2/models/{case.model}/infer{query}"
-    opener = urllib.request.build_opener(urllib.request.ProxyHandler({}))
-    with opener.open(urllib.request.Request(url, body, headers)) as response:
+    with OPENER.open(urllib.request.Request(url, body, headers)) as response:
         (output,) = json.load(response)["outputs"]
     dtype = np.uint8 if output["datatype"] == "UINT8" else np.float32
     return np.array(output["data"], dtype).reshape(output["shape"])
