@@ -87,7 +87,7 @@ def main() -> None:
     subprocess.run([sys.executable, "-m", "docs.generate"], cwd=ROOT, check=True)
     if missing:
         sys.exit(f"not measured: {', '.join(missing)}; mend the errors above, and run this again")
-    print("All tables are current. Check the sentences around them against the new figures.")
+    print("Check the sentences around the tables against their new figures.")
 
 
 if __name__ == "__main__":

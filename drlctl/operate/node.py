@@ -46,9 +46,8 @@ def serve(
     fallback = _make_fallback(config)
     policies = None
     if config.tier == "device":
-        from drlctl.agents.device.device_policy import (
-            PolicyLoader,  # a server starts sooner without it
-        )
+        # A server starts sooner without this import.
+        from drlctl.agents.device.device_policy import PolicyLoader
 
         policies = PolicyLoader(config)
     # Neither a page nor systemd asks for the node's health.
