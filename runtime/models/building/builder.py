@@ -57,6 +57,7 @@ from drlctl.runtime.models.building.fitted_heads import HeadFitter
 from drlctl.runtime.models.building.ladder import find_useless_rungs
 from drlctl.runtime.models.building.measure import measure
 from drlctl.runtime.models.datasets import name_publicly
+from drlctl.runtime.models.datasets.near_copies import describe_repetition, select_unmeasured
 from drlctl.runtime.models.datasets.sample import SIZES, examples_of
 from drlctl.runtime.models.graph import onnx_file
 from drlctl.runtime.models.graph.backbone import mark_as_one_prediction
@@ -139,7 +140,7 @@ def write_model(
     graph = _add_exact(spec, original, variants, splits["train"].inputs(0))
     exits = heads = None
     if graph is not None:  # else the model is offloaded as a whole
-        if exits := plan_ordered_exits(spec, graph, splits["train"]):
+        if exits := plan_ordered_exits(spec, graph, splits):
             variants.replace_exact(exits.fitter.add_exits(graph, exits.cuts), graph)
         elif (
             spec.is_untouched
@@ -169,6 +170,8 @@ def write_model(
                 " its own"
             ) from exc
 
+    if manifest.prediction_type == CLASS and spec.dataset and not spec.is_shipped:
+        variants.notes += describe_repetition(splits)
     write_manifest(_record_kept_variants(spec, original, manifest, variants, graph), directory)
     measured = measure(
         directory,
@@ -181,7 +184,9 @@ def write_model(
     progress("done", 1.0)
 
 
-def plan_ordered_exits(spec: ModelSpec, graph: StagedGraph, train: Examples) -> FittedExits | None:
+def plan_ordered_exits(
+    spec: ModelSpec, graph: StagedGraph, splits: Mapping[str, Examples]
+) -> FittedExits | None:
     """The exits that the user asked for, which divide the FLOPs evenly.
 
     The result is None if there are none, or they were trained with the network.
@@ -189,7 +194,7 @@ def plan_ordered_exits(spec: ModelSpec, graph: StagedGraph, train: Examples) -> 
     """
     if not spec.num_exits or len(graph.exit_ends) > 1:
         return None
-    fitter = ExitFitter(graph, spec.reading, make_converter(spec), train)
+    fitter = ExitFitter(graph, spec.reading, make_converter(spec), select_unmeasured(splits))
     places = list(fitter.places)
     return FittedExits(
         fitter, [places[index] for index in spread(list(fitter.places.values()), spec.num_exits)]
@@ -207,7 +212,7 @@ def _add_worthwhile_exit(
     try:
         if sum(len(part.labels) for part in splits.values()) < MIN_FOR_EXITS:
             raise InvalidModel(f"they need at least {MIN_FOR_EXITS} examples")
-        fitter = ExitFitter(graph, spec.reading, make_converter(spec), splits["train"])
+        fitter = ExitFitter(graph, spec.reading, make_converter(spec), select_unmeasured(splits))
         cut, gain = fitter.find_paying_cut(splits["validation"])
         variants.replace_exact(fitter.add_exits(graph, [cut]), graph)
     # The exceptions of onnx and ONNX Runtime have no common base.
@@ -460,8 +465,7 @@ def _prepare_heads(
     if not spec.fits_heads and spec.student is None:
         return None
     manifest = attach_variants(variants.manifest, variants.written)
-    measured = [splits[name] for name in SPLITS]
-    heads = HeadFitter(graph, manifest, original.convert, splits["train"], measured)
+    heads = HeadFitter(graph, manifest, original.convert, select_unmeasured(splits))
     if heads.obstacle:
         variants.notes.append(f"no fitted heads at lower resolutions, because {heads.obstacle}")
     return heads

@@ -75,6 +75,11 @@ class ExitFitter:
         self._output, *others = exact.get_output_specs()[-1]
         if others or self._output.dtype != "float32":
             raise InvalidModel("the network must have one output of float32")
+        if not len(train.labels):
+            raise InvalidModel(
+                "no example is left to fit exits, besides copies of those that test them; give"
+                " more different ones"
+            )
 
         flops = {cut.tensors: cut.flops for cut in find_cuts(exact.model.graph)}
         shares = {

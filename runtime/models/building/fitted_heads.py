@@ -7,7 +7,7 @@ neither labels nor torch. Heads are fitted to the split `train`, on which nothin
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable
+from collections.abc import Callable
 from copy import deepcopy
 from functools import cached_property
 from pathlib import Path
@@ -76,16 +76,15 @@ class HeadFitter:
         manifest: Manifest,
         convert: Callable[[Tensors], Tensors],
         train: Examples,
-        measured: Iterable[Examples],
     ) -> None:
         """`convert` turns an example into the inputs of `exact`.
 
-        `measured`: the other splits. Their copies in `train` are not used.
+        `train` has no near copies, of each other or of the examples that are measured.
         """
         self._exact = exact
         self._manifest = manifest
         self._convert = convert
-        self._train = _leave_out(train, measured)
+        self._train = train
         self._output, *others = exact.get_output_specs()[-1]
         self.obstacle = ""
         """Why no head can be fitted; empty if one can."""
@@ -96,7 +95,7 @@ class HeadFitter:
         elif len(self._train.labels) < MIN_SAMPLES:
             self.obstacle = (
                 f"only {len(self._train.labels)} examples are left for a fit, and {MIN_SAMPLES} are"
-                " needed; give at least 100 different images"
+                " needed; give at least 100 images of different scenes"
             )
 
     def refit(self, graph: StagedGraph, preprocessing: VariantInput) -> tuple[StagedGraph, str]:
@@ -227,20 +226,6 @@ class HeadFitter:
         shape = np.array([0, *self._output.shape[1:]], np.int64)  # 0 keeps the batch size
         name = append_node(model, "Reshape", scores, shape)
         return helper.make_tensor_value_info(name, TensorProto.FLOAT, self._output.shape)
-
-
-def _leave_out(train: Examples, measured: Iterable[Examples]) -> Examples:
-    """The examples that are in none of the measured splits, each once."""
-
-    def list_contents(examples: Examples) -> list[bytes]:
-        indices = range(len(examples.labels))
-        return [examples.get_sent_inputs(index)[0].tobytes() for index in indices]
-
-    taken = {content for part in measured for content in list_contents(part)}
-    rows = {
-        content: index for index, content in enumerate(list_contents(train)) if content not in taken
-    }
-    return train.select_rows(np.array(list(rows.values()), np.int64))
 
 
 def _have_same_classes(logits: np.ndarray, target: np.ndarray) -> bool:

@@ -205,7 +205,7 @@ def check_buildable(spec: ModelSpec) -> None:
         check_forms(spec, network, torch.from_numpy(inputs[0]))
 
     graph = stage_as_specified(spec, model, inputs)
-    exits = plan_ordered_exits(spec, graph, splits["train"])
+    exits = plan_ordered_exits(spec, graph, splits)
     for kind in sorted({parse_variant(name).graph for name in spec.variants}):
         staged = VARIANTS[kind](graph, take_calibration_inputs(splits["train"], NUM_TRIAL_IMAGES))
         if exits is not None:

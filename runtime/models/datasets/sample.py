@@ -10,11 +10,13 @@ Builds call `examples_of`, which divides the examples into the parts "train", "v
     a file of arrays                      a random sample of its rows
     a built-in data set with its labels   the first examples of each part
     a folder of images or sounds          a random sample of its files
+
+If heads or exits are fitted to images, near copies go into the same part (near_copies.py).
 """
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING
 
@@ -43,6 +45,7 @@ from drlctl.runtime.models.datasets.arrays import (
 )
 from drlctl.runtime.models.datasets.built_in import BUILT_IN
 from drlctl.runtime.models.datasets.dataset import PARTS
+from drlctl.runtime.models.datasets.near_copies import MIN_SIDE, number_shots
 from drlctl.runtime.models.datasets.sounds import find_sounds, fit_samples, read_samples
 from drlctl.runtime.models.spec.fingerprints import hash_data
 from drlctl.runtime.storage.class_names import find_class, number_classes
@@ -176,13 +179,25 @@ def _sample_files(
     else:
         limits = SIZES
 
-    chosen = _choose(parts, limits, np.random.default_rng(spec.fit.seed))
+    fits_to_images = (
+        (most or spec.num_exits) and not spec.is_trained_here and not spec.sampling_rate_hz
+    )
+    has_shots = fits_to_images and min(spec.input.shape[-2:]) >= MIN_SIDE
+    rng = np.random.default_rng(spec.fit.seed)
+    chosen = _choose(parts, limits, rng, _order_by_shot if has_shots else None)
     examples = {}
     for part, files in chosen.items():
         is_train = part == "train"
         readable = _skip_damaged(files if is_train else files[:MAX_HELD], spec)
         examples[part] = _read(readable, spec, as_files=not (is_train and spec.is_trained_here))
     return spec.classes or classes, examples
+
+
+def _order_by_shot(images: Images) -> list[int]:
+    """Indices in which near copies are adjacent, and a long shot is in the order of its names."""
+    files = [file for file, _ in images]
+    shots = number_shots(files)
+    return sorted(range(len(files)), key=lambda index: (shots[index], files[index]))
 
 
 def _report_unused(path: Path, parts: dict[str, Images]) -> None:
@@ -287,40 +302,48 @@ def _sample_arrays(
 
 
 def _choose[T](
-    parts: dict[str, list[T]], sizes: dict[str, int], rng: np.random.Generator
+    parts: dict[str, list[T]],
+    sizes: dict[str, int],
+    rng: np.random.Generator,
+    order: Callable[[list[T]], list[int]] | None = None,
 ) -> dict[str, list[T]]:
     """At most `sizes` examples of each part.
 
     Missing parts are taken from the others. Training examples are used for the evaluation only if
-    there are no other ones.
+    there are no other ones. `order` is that of `_divide`.
     """
     if set(parts) == set(sizes):
         return {part: _shuffle(parts[part], rng)[:size] for part, size in sizes.items()}
     if len(parts) == 1:
-        return _divide(next(iter(parts.values())), sizes, rng)
+        return _divide(next(iter(parts.values())), sizes, rng, order)
     # Two parts are left: "train", and one that is divided into validation and test.
     (held,) = (images for part, images in parts.items() if part != "train")
     train = {"train": _shuffle(parts["train"], rng)[: sizes["train"]]}
     return train | _divide(
-        held, {part: size for part, size in sizes.items() if part != "train"}, rng
+        held, {part: size for part, size in sizes.items() if part != "train"}, rng, order
     )
 
 
 def _divide[T](
-    examples: list[T], sizes: dict[str, int], rng: np.random.Generator
+    examples: list[T],
+    sizes: dict[str, int],
+    rng: np.random.Generator,
+    order: Callable[[list[T]], list[int]] | None,
 ) -> dict[str, list[T]]:
-    """Divide examples in the proportions of `sizes`.
+    """Divide examples in the proportions of `sizes`. Each part is in a random order.
 
-    If they are fewer than parts, every part has all.
+    `order` gives the indices of shuffled examples, with those side by side that belong into one
+    part. If the examples are fewer than parts, every part has all.
     """
     every = _shuffle(examples, rng)[: sum(sizes.values())]
     if len(every) < len(sizes):
         return dict.fromkeys(sizes, every)
     ends = np.maximum(np.cumsum(list(sizes.values())) * len(every) // sum(sizes.values()), 1)
     starts = [0, *ends[:-1]]
+    indices = order(every) if order else range(len(every))
     # A part that rounding would leave empty shares the example before it.
     return {
-        part: every[min(start, end - 1) : end]
+        part: [every[index] for index in sorted(indices[min(start, end - 1) : end])]
         for part, start, end in zip(sizes, starts, ends, strict=True)
     }
 

@@ -72,7 +72,9 @@ def test_ordered_exits_of_a_network_that_cannot_be_traced() -> None:
 
     assert np.bincount(expected.argmax(1)).max() < 40
     plain = stage(export_graph(network, example), examples=train.inputs(0))
-    exits = plan_ordered_exits(replace(ZOO["digits-cnn"], num_exits=2), plain, train)
+    exits = plan_ordered_exits(
+        replace(ZOO["digits-cnn"], num_exits=2), plain, {"train": train, "test": test}
+    )
     assert exits is not None
     graph = exits.fitter.add_exits(plain, exits.cuts)
     *early, last = (
@@ -82,7 +84,9 @@ def test_ordered_exits_of_a_network_that_cannot_be_traced() -> None:
     np.testing.assert_allclose(last, expected, rtol=0, atol=1e-5)
     assert [(each.argmax(1) == expected.argmax(1)).mean() > 0.75 for each in early] == [True, True]
     with pytest.raises(InvalidConfig, match="has places for 1"):
-        plan_ordered_exits(replace(ZOO["digits-cnn"], num_exits=30), plain, train)
+        plan_ordered_exits(
+            replace(ZOO["digits-cnn"], num_exits=30), plain, {"train": train, "test": test}
+        )
 
 
 def add_lamps(

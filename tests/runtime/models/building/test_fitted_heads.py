@@ -21,6 +21,7 @@ from drlctl.runtime.models.spec.options import NO_SAMPLES, ModelOptions
 from drlctl.runtime.models.spec.settings import Settings
 from drlctl.workflows.modelling.building import add_model
 from tests.support.models.onnx_files import COLOURS, EYE, PLAIN, paint, predictions, write
+from tests.support.models.shots import write_shots
 
 pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("_no_image_codecs")]
 
@@ -120,6 +121,28 @@ def test_no_head_is_fitted_to_copies_of_the_measured_images(tmp_path: Path) -> N
     assert measure_agreement(engine, "fp32-4", tmp_path / "new") < 0.7
 
 
+def test_near_copies_do_not_raise_the_agreement_of_a_head(tmp_path: Path) -> None:
+    """The classes depend on noise that a lower resolution loses, so a head can only memorise."""
+    rng = np.random.default_rng(0)
+    text = (
+        "(float[N,3,64,64] x) => (float[N,8] y) { kept = Conv<strides = [4, 4]>(x, kernels)"
+        "  active = Relu(kept)  pooled = ReduceMean<axes = [2, 3], keepdims = 0>(active)"
+        "  y = MatMul(pooled, head) }"
+    )
+    kernels = rng.normal(size=(64, 3, 8, 8))
+    kernels -= kernels.mean(axis=(2, 3), keepdims=True)
+    head = rng.normal(size=(64, 8))
+    head -= head.mean(axis=0)
+    teacher = write(tmp_path, text, kernels=np.float32(kernels), head=np.float32(head))
+
+    samples = str(write_shots(tmp_path / "shots", 30, 10, max_shift=0))
+    manifest = add(teacher, samples=samples, variants=("fp32", "fp32-16")).manifest
+    evidence = (manifest.evidence or {})["fp32-16"]
+    assert evidence.num_changed > 0.3 * evidence.num_examples
+    rough = "its agreements are rough, because 200 examples show only 20 different scenes"
+    assert rough in manifest.notes
+
+
 def test_a_student_learns_the_classes_and_goes_with_the_samples(tmp_path: Path) -> None:
     teacher = write_teacher(tmp_path, "Softmax")
     samples = paint_at_random(tmp_path / "samples", 120)
@@ -144,7 +167,7 @@ def test_a_student_needs_a_classifier_and_enough_images(tmp_path: Path) -> None:
             samples=samples,
             settings=Settings(prediction_type="labels", **PLAIN),
         )
-    with pytest.raises(InvalidModel, match="give at least 100 different images"):
+    with pytest.raises(InvalidModel, match="give at least 100 images of different scenes"):
         add(teacher, student=student, samples=samples)
 
 
