@@ -4,28 +4,23 @@ Consecutive steps of a fleet's environment belong to different devices, but a de
 only the requests of its own. A frame-stacking wrapper assumes one sequence of observations, and has
 no interface for several. So before an environment returns an observation, it exchanges the frames
 in the wrappers around it for those of the observation's device.
-
-An environment has no reference to its wrappers, and finds them among its callers. They are
-recognised by name, because environments need neither Stable-Baselines3 nor torch.
 """
 
 from __future__ import annotations
 
-import inspect
 from collections import deque
-from collections.abc import Iterator
-from typing import Any
+from typing import Any, NoReturn
 
 import numpy as np
 from numpy.typing import NDArray
 
+from drlctl.envs.callers import is_in_subprocess, list_callers
 from drlctl.runtime.errors import InvalidInput
 
-LIBRARIES = ("gymnasium.wrappers.", "stable_baselines3.", "sb3_contrib.")
 INSEPARABLE = frozenset(
     {"DelayObservation", "MaxAndSkipObservation", "RecurrentPPO", "TimeAwareObservation"}
 )
-"""The classes of these libraries whose memory cannot be divided among devices."""
+"""The wrappers and algorithms whose memory cannot be divided among devices."""
 
 
 class DeviceHistories:
@@ -39,14 +34,10 @@ class DeviceHistories:
         """
         self._devices = devices
         self._stacks: list[_QueueStacks | _ArrayStacks] = []
-        for caller in _list_callers() if num_devices > 1 else ():
-            names = {kind.__name__ for kind in type(caller).__mro__}
+        for caller in list_callers() if num_devices > 1 else ():
+            names = _list_class_names(caller)
             if names & INSEPARABLE:
-                raise InvalidInput(
-                    f"{type(caller).__name__} would mix the histories of the scenario's"
-                    f" {num_devices} devices, but a deployed policy sees only its own; use"
-                    " VecFrameStack or FrameStackObservation, or train with one device"
-                )
+                _refuse_memory(caller, num_devices)
             if "FrameStackObservation" in names and caller.unwrapped is env:
                 self._stacks.append(_QueueStacks(caller))
             if "VecFrameStack" in names and (rows := _find_rows(caller, env)):
@@ -104,17 +95,43 @@ class _ArrayStacks:
         self._part.stacked_obs = stacks
 
 
-def _list_callers() -> Iterator[Any]:
-    """The objects of the LIBRARIES whose methods are running, each once."""
-    found = set()
-    frame = inspect.currentframe()
-    while frame is not None:
-        if frame.f_globals.get("__name__", "").startswith(LIBRARIES):
-            caller = frame.f_locals.get("self")
-            if id(caller) not in found:
-                found.add(id(caller))
-                yield caller
-        frame = frame.f_back
+def guard_first_device(device: int, num_devices: int) -> int:
+    """The device for the info of `reset`.
+
+    The wrappers of a SubprocVecEnv are out of reach. So there the number checks them itself when it
+    arrives in their process, and is then a plain one.
+    """
+    if num_devices == 1 or not is_in_subprocess():
+        return device
+    guarded = _SentDevice(device)
+    guarded.num_devices = num_devices
+    return guarded
+
+
+class _SentDevice(int):
+    num_devices: int
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        return _receive_device, (int(self), self.num_devices)
+
+
+def _receive_device(device: int, num_devices: int) -> int:
+    for caller in list_callers():
+        if _list_class_names(caller) & {*INSEPARABLE, "VecFrameStack"}:
+            _refuse_memory(caller, num_devices)
+    return device
+
+
+def _list_class_names(caller: object) -> set[str]:
+    return {kind.__name__ for kind in type(caller).__mro__}
+
+
+def _refuse_memory(caller: object, num_devices: int) -> NoReturn:
+    raise InvalidInput(
+        f"{type(caller).__name__} would mix the histories of the scenario's {num_devices} devices,"
+        " but a deployed policy sees only its own; use FrameStackObservation, or VecFrameStack"
+        " without SubprocVecEnv, or train with one device"
+    )
 
 
 def _find_rows(wrapper: Any, env: object) -> list[int]:

@@ -5,8 +5,13 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Any, NoReturn
 
+import gymnasium
+
+from drlctl.envs.callers import LIBRARIES, list_callers
 from drlctl.runtime.errors import InvalidInput
 
+SETTINGS = ("scenario", "profile", "objective", "cost_model", "reward", "view")
+"""The names under which a user may try to change an environment."""
 _FIX = (
     "make a new environment, for example with scenario=drlctl.load_scenario(NAME,"
     ' settings=["workload.rate_per_s=20"])'
@@ -19,6 +24,18 @@ def refuse_attribute(name: str) -> NoReturn:
         f"cannot set {name!r}, because an environment keeps the settings with which it was made;"
         f" {_FIX}"
     )
+
+
+def refuse_settings_of_wrappers() -> None:
+    """Raise InvalidInput if one of the SETTINGS was set on a wrapper that is calling.
+
+    That is all that `set_attr` does in Stable-Baselines3's own vector environments.
+    """
+    for caller in list_callers():
+        is_plain = type(caller).__module__.startswith(LIBRARIES)  # a user's class has its own names
+        if is_plain and isinstance(caller, gymnasium.Wrapper):
+            for name in vars(caller).keys() & SETTINGS:
+                refuse_attribute(name)
 
 
 def refuse_options(options: Mapping[str, Any] | None) -> None:

@@ -13,10 +13,15 @@ from msgspec.structs import replace
 from drlctl.envs.action_space import check_action, make_action_space
 from drlctl.envs.cost.model import CostModel
 from drlctl.envs.cost.owner_rules import OwnerRules
-from drlctl.envs.device_histories import DeviceHistories
+from drlctl.envs.device_histories import DeviceHistories, guard_first_device
 from drlctl.envs.features.encoder import Encoder, Features
 from drlctl.envs.features.view import ViewChoice, make_view
-from drlctl.envs.fixed_settings import SetOnce, refuse_attribute, refuse_options
+from drlctl.envs.fixed_settings import (
+    SetOnce,
+    refuse_attribute,
+    refuse_options,
+    refuse_settings_of_wrappers,
+)
 from drlctl.envs.objective import Objective, OwnPrice
 from drlctl.envs.observation_batch import RawState
 from drlctl.envs.render import RENDER_MODES, Renderer
@@ -153,10 +158,11 @@ class OffloadEnv(gymnasium.Env[FeatureDict, Action]):
         """Start an episode. Without a `seed`, the environment's random generator draws one.
 
         Raises SystemFailure if the system does not start, or if the episode ends before any request
-        needs a decision. Raises InvalidInput for any `options`, and for a wrapper that would mix
-        the histories of devices.
+        needs a decision. Raises InvalidInput for any `options`, for a setting that was given to a
+        wrapper, and for a wrapper that would mix the histories of devices.
         """
         refuse_options(options)
+        refuse_settings_of_wrappers()
         super().reset(seed=seed)
         self.observed = None
         if seed is None:
@@ -182,7 +188,8 @@ class OffloadEnv(gymnasium.Env[FeatureDict, Action]):
         num_devices = self._fleet.topology.num_devices if self._fleet is not None else 1
         self._histories = DeviceHistories(self, num_devices, np.array([self._device]))
         self._show()
-        return features, {"request_id": step.observation.request_id, "device": self._device}
+        device = guard_first_device(self._device, num_devices)
+        return features, {"request_id": step.observation.request_id, "device": device}
 
     def step(self, action: Action) -> tuple[FeatureDict, float, bool, bool, dict[str, Any]]:
         """Decide the observed request and wait for the next one.

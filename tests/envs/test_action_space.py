@@ -10,6 +10,7 @@ import gymnasium
 import pytest
 from gymnasium import spaces
 from stable_baselines3 import PPO
+from stable_baselines3.common.env_util import make_vec_env
 
 import drlctl
 from drlctl.envs.action_space import make_action_space
@@ -79,3 +80,11 @@ def test_changes_of_a_finished_environment_are_refused() -> None:
     ):
         with pytest.raises(InvalidInput, match="reset takes no options, got 'scenario'"):
             change()
+
+
+def test_a_setting_that_reaches_only_a_wrapper_is_refused_with_the_next_episode() -> None:
+    vector = make_vec_env(lambda: gymnasium.make("drlctl/Placement-v0"))
+    vector.reset()
+    vector.set_attr("scenario", "calm")
+    with pytest.raises(InvalidInput, match="cannot set 'scenario'"):
+        vector.reset()

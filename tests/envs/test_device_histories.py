@@ -4,13 +4,14 @@ from __future__ import annotations
 
 from collections import defaultdict
 from collections.abc import Callable
+from contextlib import closing
 from typing import Any
 
 import gymnasium
 import numpy as np
 import pytest
 from gymnasium import spaces, wrappers
-from stable_baselines3.common.vec_env import DummyVecEnv, VecFrameStack, VecNormalize
+from stable_baselines3.common.vec_env import DummyVecEnv, SubprocVecEnv, VecFrameStack, VecNormalize
 
 import drlctl
 from drlctl.envs.register import SIM_ID
@@ -108,6 +109,15 @@ def test_a_memory_that_would_mix_devices_is_refused() -> None:
     recurrent = pytest.importorskip("sb3_contrib").RecurrentPPO
     with pytest.raises(InvalidInput, match="RecurrentPPO would mix"):
         recurrent("MlpLstmPolicy", drlctl.make_sb3_vec(FLEET, 2, view=Rate, pool_size=2)).learn(1)
+
+
+@pytest.mark.filterwarnings("ignore:.*use of fork:DeprecationWarning")  # pytest has threads
+def test_a_stack_is_refused_if_the_environments_are_in_other_processes() -> None:
+    with closing(SubprocVecEnv([_make_single], start_method="fork")) as vector:
+        vector.reset()
+        assert type(vector.reset_infos[0]["device"]) is int
+        with pytest.raises(InvalidInput, match=r"VecFrameStack would mix .* without SubprocVecEnv"):
+            VecFrameStack(vector, NUM_FRAMES).reset()
 
 
 def test_each_device_of_a_simulation_has_its_own_policy() -> None:
