@@ -138,7 +138,9 @@ class Insurance:
             axis=0
         )
         loss += self._price_uplink(state, times.sending_s, local_loss, possible)
-        is_usable = (possible & fits) | is_fastest
+        # Once the reserve is spent, a partition that needs less time than any backup still helps.
+        is_lighter = is_bare & (device_s < rung_s.min(axis=0))
+        is_usable = (possible & (fits | is_lighter)) | is_fastest
         return Assessment(
             loss=np.where(is_usable, loss, np.inf),
             extra_error=np.where(is_alone, 0.0, offload_error - self._losses),

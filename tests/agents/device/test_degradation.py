@@ -16,8 +16,10 @@ from drlctl.agents.device.device_policy import PolicyLoader
 from drlctl.agents.device.model_policy import pack_policy
 from drlctl.agents.device.pretrained import build_all_decisions, make_general_policy
 from drlctl.envs.cost.degradation import DegradationMask
+from drlctl.envs.cost.insurance import Insurance, Latencies
 from drlctl.envs.cost.latency import INPUT, Inputs
 from drlctl.envs.cost.predictor import Predictor
+from drlctl.envs.observation_batch import RawState
 from drlctl.runtime.artifacts.losses import Allowance
 from drlctl.runtime.core.device.backups import list_backup_decisions
 from drlctl.runtime.core.device.outcomes import name_losses
@@ -31,6 +33,7 @@ from drlctl.runtime.profiling.reference import build_manifest_profile
 from drlctl.runtime.transport.codecs.payload import NO_PAYLOAD
 from tests.support.core.exact_site import DEVICE, JOB_S, ON_EDGE, ExactSite
 from tests.support.core.machines import make_device, make_spec, runs, submit
+from tests.support.envs.profiles import make_observation
 from tests.support.policies.lossy import EVIDENCE, EXACT, FULL, INT8, OWN, scenario_of
 
 TIMES_S = {"fp32": JOB_S, "int8": JOB_S / 2, "pruned": JOB_S / 5}
@@ -259,3 +262,18 @@ def test_the_full_model_must_leave_time_for_half_of_the_requests_that_arrive_whi
         np.ones((2, 1), bool), state, wait_s + link_s, wait_s, link_s
     )
     assert kept[:, 0].tolist() == [is_kept, True]
+
+
+def test_without_spare_time_a_partition_stays_usable_if_it_is_lighter_than_the_backup() -> None:
+    """Under a privacy limit, an overloaded device would otherwise compute every request whole."""
+    partitions = [replace(each, cuts=(cut, 3)) for each, cut in ((INT8, 1), (EXACT, 2))]
+    every = build_all_decisions(build_manifest_profile(LADDER), scenario_of([DEGRADE]))
+    model = every.restrict([replace(INT8, cuts=(3, 3)), *partitions])
+    state = Inputs(1, np.float64)
+    state.fill(RawState.from_observation(make_observation(deadline_s=1.0)), model)
+    state.mean_gap_s = np.array([JOB_S / 10])
+    reserve = np.array([[JOB_S / 2], [0.0]])
+
+    times = Latencies(*np.zeros((5, 3, 1)))
+    loss = Insurance(model).assess(state, reserve, np.ones((3, 1), bool), times).loss
+    assert np.isfinite(loss[:, 0]).tolist() == [True, True, False]
