@@ -3,8 +3,7 @@
 It is one network that scores each candidate decision by its features (agents/learned/network.py),
 so it fits any model. This module loads its weights, and pairs them with an action set: the cost
 model of the candidates. The pair is a bundle, like the result of any training.
-The weights were trained by imitation and PPO in many random scenarios, and know only the default
-features. A job's tau is decided by agents/learned/default_tau.py.
+experiments/pretraining makes the weights. A job's tau is decided by agents/learned/default_tau.py.
 """
 
 from __future__ import annotations

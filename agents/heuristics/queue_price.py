@@ -32,6 +32,7 @@ from numpy.typing import DTypeLike
 
 from drlctl.agents.heuristics.base import Heuristic
 from drlctl.envs.cost.model import CostModel
+from drlctl.envs.cost.predictor import Timeline
 from drlctl.envs.observation_batch import FloatArray, RawState
 
 
@@ -74,6 +75,11 @@ class QueuePrice(Heuristic):
         if load_factors is None:
             return np.where(self.pruning.find_unpruned(raw, timeline), cost, np.inf)
 
+        allowed = self.predictor.find_allowed(raw, timeline).T
+        return np.where(allowed, cost + self.price_load(raw, timeline, load_factors), np.inf)
+
+    def price_load(self, raw: RawState, timeline: Timeline, load_factors: FloatArray) -> FloatArray:
+        """Compute what the extended heuristic adds to the queue price, [D, N]."""
         # The prices of a second on the device, the uplink and the edge, in units of a miss.
         base = load_factors[:3]
         per_request = load_factors[3:6]
@@ -84,9 +90,7 @@ class QueuePrice(Heuristic):
         )
         miss_weight = load_factors[6]  # neutral at 1
         misses += (miss_weight - 1) * timeline.miss / 2
-
-        allowed = self.predictor.find_allowed(raw, timeline).T
-        return np.where(allowed, cost + self.predictor.price_of_miss * misses, np.inf)
+        return self.predictor.price_of_miss * misses
 
     def _mask_values(self, raw: RawState) -> FloatArray:
         return self.values(raw)  # as the fallback of devices, it cannot afford a second prediction

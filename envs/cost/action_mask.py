@@ -114,11 +114,15 @@ class ActionMask:
         mask = self._predictor.drop_overloading(allowed & ~is_detour, timeline)
         return allowed, mask
 
+    def compute_on_time_cost(self, timeline: Timeline) -> FloatArray:
+        """Compute the predicted cost without the term for misses."""
+        per_miss = self._miss_prices + timeline.goal_prices[0]
+        return timeline.cost - per_miss * timeline.miss
+
     def compute_other_cost(self, timeline: Timeline) -> FloatArray:
         """Compute the predicted cost without the terms for latency and misses."""
         per_second = self._predictor.cost_model.objective.latency_per_s
-        per_miss = self._miss_prices + timeline.goal_prices[0]
-        return timeline.cost - per_second * timeline.charged - per_miss * timeline.miss
+        return self.compute_on_time_cost(timeline) - per_second * timeline.charged
 
     def find_detours(
         self, allowed: BoolArray, timeline: Timeline, other_cost: FloatArray

@@ -49,21 +49,25 @@ class Pruning:
         """The allowed decisions that no rule discards. At least one of them remains."""
         allowed = self._predictor.find_allowed(raw, timeline).T
         other_cost = self._action_mask.compute_other_cost(timeline)
-        kept = allowed & ~self._action_mask.find_detours(allowed, timeline, other_cost)
+        is_detour = self._action_mask.find_detours(allowed, timeline, other_cost)
+        return self.prune(raw, timeline, allowed & ~is_detour)
 
+    def prune(self, raw: RawState, timeline: Timeline, kept: BoolArray) -> BoolArray:
+        """Discard those of `kept` that block, overload or are hopeless. At least one remains."""
         if self._model.always_starts_on_device and raw.contention is None:
+            other_cost = self._action_mask.compute_other_cost(timeline)
             usable_s = USABLE_SLACK * (raw.deadline_s + raw.waited_s)
             can_be_on_time = timeline.latency_s - timeline.wait_s <= usable_s
             in_misses = np.where(
                 kept & can_be_on_time, other_cost / self._predictor.price_of_miss, np.nan
             )
-            kept &= ~self._find_blocking(timeline, in_misses)
+            kept = kept & ~self._find_blocking(timeline, in_misses)
         kept = self._predictor.drop_overloading(kept, timeline)
 
         cheapest = np.where(kept, timeline.cost, np.inf).argmin(axis=0)
         miss_of_cheapest = timeline.miss[cheapest, np.arange(len(cheapest))]
-        kept &= timeline.miss <= miss_of_cheapest + HOPELESS
-        return kept
+        is_promising: BoolArray = timeline.miss <= miss_of_cheapest + HOPELESS
+        return kept & is_promising
 
     def _find_blocking(self, timeline: Timeline, other_cost: FloatArray) -> BoolArray:
         """Find the decisions that occupy the device for too long.

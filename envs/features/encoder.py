@@ -7,7 +7,8 @@ present prices, so no feature depends on the unit of cost.
 
 The candidates' features are predictions (envs/cost/predictor.py). The predicted cost is that of the
 request alone. The other features tell how much of each machine and link a candidate takes from
-other requests. `queue_regret` has the heuristic's price for that, which a policy may overrule.
+other requests. `queue_regret` and `pruned` are both 0 for the choice of the queue price, which a
+policy may overrule.
 
 A network scores each candidate alone. So some fields of the state summarise the alternatives,
 which later requests have too. Their unit "log" is asinh(20 x) / 2 of a candidate's feature x, which
@@ -34,6 +35,7 @@ from drlctl.envs.cost.fleet_price import (
 from drlctl.envs.cost.latency import INPUT, INPUTS, MAX_COUNT, MAX_SECONDS
 from drlctl.envs.cost.model import CostModel, remove_tuning
 from drlctl.envs.cost.predictor import ROWS, BoolArray, Predictor, Timeline
+from drlctl.envs.cost.pruning import Pruning
 from drlctl.envs.cost.risk import estimate_miss_by_record
 from drlctl.envs.features.field import BOUND, Field
 from drlctl.envs.features.job import JOB_FIELDS, TAU_FIELDS, JobEncoder
@@ -52,6 +54,8 @@ USUAL_COST = 0.5
 """Extra costs and the rewards of a training are scaled as if a request cost this much."""
 LEAST_RISK = 0.01
 """Share of a miss's price that is added to the least predicted cost when scaling extra costs."""
+LEAST_ON_TIME_COST = 0.001
+"""The same for the costs without a miss, which do not grow with its price."""
 MAX_OTHERS = 31
 """The most other devices that the feature `log_others` counts."""
 
@@ -249,10 +253,19 @@ CANDIDATE_FIELDS = (
         0,
         BOUND,
     ),
+    Field("bottleneck_load", "the largest of these three loads", "the same", 0, BOUND),
+    Field(
+        "extra_on_time_cost",
+        "predicted cost without a miss, above the least allowed one; 5 where not allowed",
+        "2 (that least cost + M/1000)",
+        0,
+        BOUND,
+    ),
     Field("miss_by_record", "probability of a miss, by the recent excess and noise", "1", 0, 1),
+    Field("pruned", "1 if the mask or the heuristics' rules of thumb discard it", "1", 0, 1),
     Field(
         "queue_regret",
-        "sqrt(untuned queue price above the least unmasked one / the unit); 5 where masked",
+        "sqrt(untuned queue price above the least unpruned one / the unit); 5 where masked",
         "2 (that least price + M/100)",
         0,
         BOUND,
@@ -322,13 +335,10 @@ _SUMMARISED = np.array(
         CANDIDATE["extra_cost"],  # local_extra_cost
         CANDIDATE["device_load"],  # local_load
         CANDIDATE["extra_cost"],  # offloaded_extra_cost
-        CANDIDATE["device_load"],  # offloaded_load
+        CANDIDATE["bottleneck_load"],  # offloaded_load
     ]
 )
-"""The candidates' feature for each field of _MINIMA.
-
-The last is replaced by the load on the bottleneck.
-"""
+"""The candidates' feature for each field of _MINIMA."""
 _SUMMARY_ZOOM = 20.0
 _CANDIDATE_TIMES = slice(CANDIDATE["others_imposed"], CANDIDATE["cloud_s"] + 1)
 _COMPUTING = slice(CANDIDATE["device_s"], CANDIDATE["cloud_s"] + 1)
@@ -420,7 +430,7 @@ class Encoder:
         >>> _ = env.reset(seed=1)
         >>> features = drlctl.Encoder(env.cost_model).encode_one(env.observed)
         >>> features.state.shape, features.candidates.shape, features.mask.shape
-        ((1, 55), (1, 8, 21), (1, 8))
+        ((1, 55), (1, 8, 24), (1, 8))
         >>> env.close()
     """
 
@@ -430,6 +440,7 @@ class Encoder:
         untuned = remove_tuning(cost_model)
         self._predictor = Predictor(untuned, np.float32)
         self._action_mask = ActionMask(self._predictor)
+        self._pruning = Pruning(self._predictor)
         self._fleet = FleetPrice(untuned, np.float32)
         self._block = max(1, _BLOCK // cost_model.num_decisions)
         """The number of observations that are encoded at once."""
@@ -551,8 +562,13 @@ class Encoder:
         candidate_fields = self._encode_candidates(raw, timeline, deadline_s)
         candidate_fields[CANDIDATE["extra_cost"]] = (cost - least) / cost_unit
         candidate_fields[CANDIDATE["cost"]] = cost * (COST_ZOOM / miss_cost)
-        if "queue_regret" in self._needed:
-            regret = self._compute_regret(timeline, unmasked, miss_cost)
+        if "extra_on_time_cost" in self._needed:
+            on_time = self._compute_extra_on_time_cost(timeline, allowed, miss_cost)
+            candidate_fields[CANDIDATE["extra_on_time_cost"]] = on_time
+        if not self._needed.isdisjoint(("pruned", "queue_regret")):
+            unpruned = self._pruning.prune(raw, timeline, unmasked)
+            candidate_fields[CANDIDATE["pruned"]] = ~unpruned
+            regret = self._compute_regret(timeline, unmasked, unpruned, miss_cost)
             candidate_fields[CANDIDATE["queue_regret"]] = regret
         np.minimum(candidate_fields, BOUND, out=candidate_fields)
         candidates[...] = candidate_fields.T
@@ -562,15 +578,27 @@ class Encoder:
         self._summarise(candidate_fields, allowed, self._predictor.find_offered(raw), state_fields)
         np.minimum(np.maximum(state_fields, -BOUND), BOUND, out=state.T)
 
+    def _compute_extra_on_time_cost(
+        self, timeline: Timeline, allowed: BoolArray, miss_cost: FloatArray
+    ) -> FloatArray:
+        """Compute the feature `extra_on_time_cost`, [K, N], not yet limited to BOUND.
+
+        With it, a policy can discount predicted risks that never come true.
+        """
+        cost = np.where(allowed, self._action_mask.compute_on_time_cost(timeline), _MASKED_COST)
+        least = np.minimum.reduce(cost)
+        unit = (abs(least) + LEAST_ON_TIME_COST * miss_cost) / USUAL_COST
+        extra: FloatArray = (cost - least) / unit
+        return extra
+
     def _compute_regret(
-        self, timeline: Timeline, unmasked: BoolArray, miss_cost: FloatArray
+        self, timeline: Timeline, unmasked: BoolArray, unpruned: BoolArray, miss_cost: FloatArray
     ) -> FloatArray:
         """Compute the feature `queue_regret`, [K, N], not yet limited to BOUND."""
         price = np.where(unmasked, self._predictor.compute_queue_cost(timeline), _MASKED_COST)
-        least = np.minimum.reduce(price)
-        regret: FloatArray = np.sqrt(
-            (price - least) * (USUAL_COST / (least + LEAST_RISK * miss_cost))
-        )
+        least = np.minimum.reduce(price, where=unpruned, initial=_MASKED_COST)
+        unit = (least + LEAST_RISK * miss_cost) / USUAL_COST
+        regret: FloatArray = np.sqrt(np.maximum(price - least, 0.0) / unit)
         return regret
 
     def _summarise(
@@ -584,17 +612,13 @@ class Encoder:
             offered: Whether it exists for the request, which one with an offered codec may not.
             state: The state's features, [S, N]. Its fields _SUMMARY are overwritten.
         """
-        values = candidates.take(_SUMMARISED, axis=0)
-        bottleneck_load = values[-1]
-        np.maximum.reduce(candidates[_LOADS], out=bottleneck_load)
-
         # These two include the candidates that are not allowed.
         state[STATE["degraded_load"]] = np.minimum.reduce(
-            bottleneck_load, where=offered, initial=BOUND
+            candidates[CANDIDATE["bottleneck_load"]], where=offered, initial=BOUND
         )
         state[STATE["degraded_error"]] = np.maximum.reduce(self._errors * offered)
 
-        np.maximum(values, self._outside_group, out=values)
+        values = np.maximum(candidates.take(_SUMMARISED, axis=0), self._outside_group)
         np.minimum.reduce(values, axis=1, where=allowed, initial=BOUND, out=state[_MINIMA])
         state[_SUMMARY] = _compress(state[_SUMMARY])
 
@@ -640,6 +664,7 @@ class Encoder:
         fields[_PREDICTED] = timeline.rows[_PREDICTED_ROWS]
         fields[_COMPUTING] = self._computing_s * timeline.inputs.rows[_TIME_FACTORS]
         fields[_LOADS] = fields[_LOADING] * (self._load_factors / timeline.inputs.mean_gap_s)
+        fields[CANDIDATE["bottleneck_load"]] = np.maximum.reduce(fields[_LOADS])
         if "miss_by_record" in self._needed:
             fields[CANDIDATE["miss_by_record"]] = estimate_miss_by_record(
                 timeline.inputs,

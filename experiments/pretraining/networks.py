@@ -19,7 +19,8 @@ from drlctl.envs.lossy import DEFAULT_CODECS, LossyConfig
 from drlctl.envs.objective import Objective
 from drlctl.envs.scenario import Scenario
 from drlctl.envs.workload import WorkloadConfig
-from drlctl.runtime.artifacts.losses import ALL_TECHNIQUES, CONFIDENT_EXITS, Evidence
+from drlctl.experiments.pretraining.mixes import Mix
+from drlctl.runtime.artifacts.losses import CONFIDENT_EXITS, Evidence
 from drlctl.runtime.messages import Decision
 from drlctl.runtime.profiling.profile import Profile, VariantProfile, read_bits
 from drlctl.runtime.transport.codecs.video import QUANTISERS
@@ -29,16 +30,6 @@ NUM_CANDIDATES = 24
 
 Fewer than usual make training faster, and the scorer works for any number.
 """
-RULES = (
-    LossyConfig(under_pressure=()),
-    LossyConfig(always=(ALL_TECHNIQUES,)),
-    LossyConfig(under_pressure=(ALL_TECHNIQUES,)),
-    LossyConfig(always=(ALL_TECHNIQUES,)),
-    LossyConfig(under_pressure=()),
-    LossyConfig(under_pressure=(ALL_TECHNIQUES,)),
-    LossyConfig(always=(ALL_TECHNIQUES, CONFIDENT_EXITS)),
-)
-"""The networks take turns with these, so that every few of them have all kinds of action."""
 VIDEO_SHARE = 0.2
 """The share of the networks without a privacy limit whose requests are a camera's frames."""
 CASCADE_SHARE = 0.03
@@ -62,27 +53,27 @@ def draw_log(rng: np.random.Generator, low: float, high: float) -> float:
     return float(math.exp(rng.uniform(math.log(low), math.log(high))))
 
 
-def draw_network(profile: Profile, number: int) -> Network:
+def draw_network(profile: Profile, number: int, mix: Mix) -> Network:
     """The network with this number among those that resemble the profile's."""
     rng = np.random.default_rng([number, profile.num_stages])
-    lossy = RULES[number % len(RULES)]
+    lossy = mix.rules[number % len(mix.rules)]
     changed = _vary_stages(profile, rng)
     ladder_share = 0.75 if lossy.under_pressure else 0.4
     if rng.random() < CASCADE_SHARE:
         lossy = LossyConfig(agreement=rng.uniform(0.95, 0.995))
         changed = _add_first_step(changed, rng)
     elif CONFIDENT_EXITS not in lossy.always and rng.random() < ladder_share:
-        changed = _make_ladder(changed, rng)
+        changed = make_ladder(changed, rng)
 
     similarities = changed.variants[changed.full_variant].reconstruction_ssim[1:-1]
     max_similarity = (
         min(0.999, float(rng.choice(similarities)) + 1e-3)
-        if similarities and rng.random() < 0.3
+        if similarities and rng.random() < mix.private_share
         else 1.0
     )
     has_video = max_similarity == 1 and rng.random() < VIDEO_SHARE
     inputs = _draw_video(rng) if has_video else InputsConfig()
-    rules = Scenario(
+    owner = Scenario(
         name="rules",
         model=profile.model,
         lossy=lossy,
@@ -93,10 +84,10 @@ def draw_network(profile: Profile, number: int) -> Network:
     has_cloud = rng.random() < 0.6
     allowed = [
         each
-        for each in list_allowed_decisions(changed, rules)
+        for each in list_allowed_decisions(changed, owner)
         if each.cuts[1] == changed.end(each) or (has_cloud and each.cuts[0] == each.cuts[1])
     ]
-    costs = build_cost_model(changed, rules, allowed)
+    costs = build_cost_model(changed, owner, allowed)
     limit = max(NUM_CANDIDATES, len(list_always_included(costs)))
     action_set = build_action_set(costs, limit, samples=720)
     return Network(changed, lossy, max_similarity, inputs, action_set.decisions)
@@ -163,7 +154,7 @@ def _vary_stages(profile: Profile, rng: np.random.Generator) -> Profile:
     return replace(profile, variants={name: vary(info) for name, info in profile.variants.items()})
 
 
-def _make_ladder(profile: Profile, rng: np.random.Generator) -> Profile:
+def make_ladder(profile: Profile, rng: np.random.Generator) -> Profile:
     """Make a profile like that of a user's model with unlabelled samples.
 
     Each variant is faster than the last, and agrees less often with the full model.

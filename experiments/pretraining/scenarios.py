@@ -29,6 +29,7 @@ from drlctl.envs.pairing import pair
 from drlctl.envs.scenario import Scenario, load_scenario
 from drlctl.envs.simulation.supported import list_event_driven_features
 from drlctl.envs.workload import BackgroundConfig, WorkloadConfig, compute_mean_rate_per_s
+from drlctl.experiments.pretraining.mixes import USUAL_MIX, Mix
 from drlctl.experiments.pretraining.networks import Network, draw_log, draw_network
 from drlctl.runtime.core.topology import LinkConfig, TierConfig, Topology
 from drlctl.runtime.energy.model import RadioPower
@@ -49,8 +50,7 @@ SOFT_SLO_SHARE = 0.5
 """Every site has a soft SLO, but requests may have hard deadlines of their own."""
 HOT_DEVICE_SHARE, HOT_EDGE_SHARE, WAKE_UP_SHARE = 0.2, 0.05, 0.15
 """The shares of the scenarios with thermal throttling, and with a radio that delays messages."""
-DEAR_MISS_SHARE, MAX_MISS = 0.4, 300
-"""This share of the objectives has a miss weight up to MAX_MISS, as under an on-time goal."""
+MAX_MISS = 300
 BUDGET_SHARE = 0.12
 """The share of the objectives with the price of a traffic budget, and with that of an energy one.
 
@@ -64,11 +64,6 @@ MAX_STEPS, MAX_STEPS_SLOW = 3200, 160
 """The requests of all devices in an episode, in the compiled and in the event-driven simulator."""
 MIN_DEADLINES = 4
 """An episode lasts at least so many deadlines, so that an overload shows."""
-SATURATED_SHARE = 0.5
-"""The share of the scenarios whose load is near their capacity.
-
-There a wrong decision costs other requests most.
-"""
 MAX_LOAD = 2.0
 """No scenario has a higher mean load, relative to what its cheapest actions can serve."""
 
@@ -101,31 +96,34 @@ def write_uplinks(folder: Path, path: Path) -> TraceRate:
 
 
 def draw_scenarios(
-    profiles: Sequence[Profile], first_seed: int, measured: TraceRate | None = None
+    profiles: Sequence[Profile],
+    first_seed: int,
+    measured: TraceRate | None = None,
+    mix: Mix = USUAL_MIX,
 ) -> Iterator[SampledScenario]:
     """Draw endless scenarios that have more than one action, each from the next seed.
 
     Some replay the `measured` uplinks, at another scale.
     """
     for seed in itertools.count(first_seed):
-        network = draw_network(profiles[seed % len(profiles)], seed)
+        network = draw_network(profiles[seed % len(profiles)], seed, mix)
         if len(network.decisions) > 1:
-            yield draw_scenario(network, np.random.default_rng(seed), measured)
+            yield draw_scenario(network, np.random.default_rng(seed), measured, mix)
 
 
 def draw_scenario(
-    network: Network, rng: np.random.Generator, measured: TraceRate | None = None
+    network: Network, rng: np.random.Generator, measured: TraceRate | None, mix: Mix
 ) -> SampledScenario:
     """A random scenario for a network, in which some action can meet the deadline and the load."""
     num_devices = int(draw_log(rng, 2, MAX_DEVICES)) if rng.random() < FLEET_SHARE else 1
     has_soft_slo = rng.random() < SOFT_SLO_SHARE
     max_batch = 8 if rng.random() < BATCHING_SHARE else 1
-    is_saturated = rng.random() < SATURATED_SHARE
+    loads = mix.saturated_loads if rng.random() < mix.saturated_share else None
     if max_batch > 1 or network.lossy.agreement:
         num_devices = min(num_devices, 4)
 
     while True:
-        scenario, profile = _draw_machines(network, num_devices, max_batch, rng, measured)
+        scenario, profile = _draw_machines(network, num_devices, max_batch, rng, measured, mix=mix)
         scenario = replace(
             scenario,
             topology=_draw_wake_up(_draw_heat(scenario, rng), scenario.workload.deadline_s, rng),
@@ -135,7 +133,7 @@ def draw_scenario(
             problem = SampledScenario(*pair(scenario, profile), network.decisions)
         except InvalidConfig:  # no decision can meet the deadline
             continue
-        if (workload := _draw_load(problem, rng, is_saturated=is_saturated)) is not None:
+        if (workload := _draw_load(problem, rng, loads)) is not None:
             return problem._replace(scenario=replace(problem.scenario, workload=workload))
 
 
@@ -145,6 +143,8 @@ def _draw_machines(
     max_batch: int,
     rng: np.random.Generator,
     measured: TraceRate | None,
+    *,
+    mix: Mix,
 ) -> tuple[Scenario, Profile]:
     """Draw a scenario without its load.
 
@@ -179,7 +179,7 @@ def _draw_machines(
             cores=int(rng.choice([1, 1, 1, 2, 4, 16])),
             batching=BatchingConfig(max_batch=max_batch),
         ),
-        cloud=TierConfig(full_model_s=edge_s / draw_log(rng, 0.4, 5)),
+        cloud=TierConfig(full_model_s=edge_s / draw_log(rng, *mix.cloud_speedups)),
         uplink=LinkConfig(
             delay_s=trip_s * draw_log(rng, 0.001, 0.12),
             jitter_s=trip_s * draw_log(rng, 0.001, 0.04),
@@ -213,7 +213,7 @@ def _draw_machines(
             calm_s=deadline_s * draw_log(rng, 1.5, 12),
             burst_s=deadline_s * draw_log(rng, 1, 6),
         ),
-        objective=_draw_objective(deadline_s, device_s, input_bytes, rng),
+        objective=_draw_objective(deadline_s, device_s, input_bytes, rng, mix),
     )
     overheads = Overheads(
         base_s=trip_s * draw_log(rng, 0.001, 0.08), uplink_s=trip_s * draw_log(rng, 0.001, 0.05)
@@ -287,12 +287,12 @@ def _draw_uplink(
 
 
 def _draw_objective(
-    deadline_s: float, device_s: float, input_bytes: float, rng: np.random.Generator
+    deadline_s: float, device_s: float, input_bytes: float, rng: np.random.Generator, mix: Mix
 ) -> Objective:
     """The owner's weights, plus the prices at which the goals of a device may settle."""
-    weights = _draw_weights(deadline_s, device_s, input_bytes, rng)
+    weights = _draw_weights(deadline_s, device_s, input_bytes, rng, mix)
     miss_cost = price_miss(weights, deadline_s)
-    if rng.random() < DEAR_MISS_SHARE:
+    if rng.random() < mix.dear_miss_share:
         weights = replace(weights, miss=draw_log(rng, 1, MAX_MISS))
     if rng.random() < BUDGET_SHARE:
         per_byte = miss_cost * draw_log(rng, 0.01, 0.5) / input_bytes
@@ -305,10 +305,9 @@ def _draw_objective(
 
 
 def _draw_weights(
-    deadline_s: float, device_s: float, input_bytes: float, rng: np.random.Generator
+    deadline_s: float, device_s: float, input_bytes: float, rng: np.random.Generator, mix: Mix
 ) -> Objective:
-    """Half of the objectives resemble those of sites and of the shipped scenarios."""
-    if rng.random() < 0.5:
+    if rng.random() < mix.site_weights_share:
         return Objective(
             latency_per_s=draw_log(rng, 0.5, 8) / deadline_s,
             error=20.0 if rng.random() < 0.5 else draw_log(rng, 1.5, 20),
@@ -331,9 +330,9 @@ def _draw_energy_weight(rng: np.random.Generator) -> float:
 
 
 def _draw_load(
-    problem: SampledScenario, rng: np.random.Generator, *, is_saturated: bool
+    problem: SampledScenario, rng: np.random.Generator, loads: tuple[float, float] | None
 ) -> WorkloadConfig | None:
-    """Arrivals for several deadlines.
+    """Arrivals for several deadlines. `loads` is the range of a saturated scenario's load.
 
     The result is None if the scenario cannot serve them, or if an episode would be too long.
     """
@@ -346,8 +345,8 @@ def _draw_load(
 
     is_even = scenario.workload.inputs.video is not None or rng.random() < EVEN_SHARE
     burst_factor = 1.0 if is_even or rng.random() < 0.3 else draw_log(rng, 1, 4)
-    if is_saturated:
-        rate_per_s = capacity_per_s * rng.uniform(0.45, 1.05) / math.sqrt(burst_factor)
+    if loads is not None:
+        rate_per_s = capacity_per_s * rng.uniform(*loads) / math.sqrt(burst_factor)
     elif rng.random() < 0.6:
         rate_per_s = capacity_per_s * draw_log(rng, 0.15, 1.5)
     else:

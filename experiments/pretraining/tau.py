@@ -20,6 +20,7 @@ from drlctl.agents.learned.default_tau import (
 )
 from drlctl.agents.learned.network import NetworkShape
 from drlctl.agents.training.scoring import CandidateScorer, standardise
+from drlctl.experiments.pretraining.distillation import compute_expected_regret
 from drlctl.experiments.pretraining.networks import draw_log
 from drlctl.runtime.training.profile.convergence import REFERENCE_TAU, ConvergenceModel
 
@@ -93,10 +94,10 @@ def train_tau_network(seed: int, num_jobs: int = NUM_JOBS) -> CandidateScorer:
     optimiser = torch.optim.Adam(scorer.parameters())
     schedule = torch.optim.lr_scheduler.OneCycleLR(optimiser, LEARNING_RATE, NUM_UPDATES)
     for rows in torch.randint(num_jobs, (NUM_UPDATES, BATCH_SIZE)):
-        log_probabilities = scorer({name: each[rows] for name, each in seen.items()}).log_softmax(1)
-        costs = regrets[rows] + ENTROPY_COEFFICIENT * log_probabilities
+        scores = scorer({name: each[rows] for name, each in seen.items()})
+        loss = compute_expected_regret(scores, regrets[rows], ENTROPY_COEFFICIENT)
         optimiser.zero_grad()
-        (log_probabilities.exp() * costs).sum(dim=1).mean().backward()
+        loss.backward()  # type: ignore[no-untyped-call]  # torch does not type it
         optimiser.step()
         schedule.step()
     return scorer

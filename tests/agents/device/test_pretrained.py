@@ -252,7 +252,7 @@ def test_decisions_and_reports_take_few_calls_and_drift_is_still_noticed() -> No
     assert policy.decide(observation).reason == "policy"
     # The limits are only a loose alarm, for example for a cost model that is rebuilt each time.
     assert count_calls(policy.fallback.follow, nodes) <= 5
-    assert count_calls(policy.decide, observation) <= 70
+    assert count_calls(policy.decide, observation) <= 85
     assert np.mean([count_calls(policy.read, report(0.031), at_s) for at_s in range(1, 31)]) <= 30
     for at_s in range(31, 45):
         policy.read(report(0.2), at_s)

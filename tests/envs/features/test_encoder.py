@@ -10,8 +10,9 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
+from drlctl.agents.heuristics.queue_price import QueuePrice
 from drlctl.envs.cost.action_set import sample_states
-from drlctl.envs.cost.model import CostModel, build_cost_model
+from drlctl.envs.cost.model import CostModel, build_cost_model, remove_tuning
 from drlctl.envs.cost.predictor import Predictor
 from drlctl.envs.features.encoder import (
     BOUND,
@@ -224,11 +225,38 @@ def test_no_feature_depends_on_the_heuristics_factors() -> None:
 
 def test_features_that_are_not_needed_stay_zero_and_change_no_other() -> None:
     raw = states(100, seed=5)
-    *needed, _, _ = CANDIDATE
+    needed = list(CANDIDATE)[:-4]
     whole, fewer = ENCODER.encode(raw), Encoder(MODEL, needed).encode(raw)
     np.testing.assert_array_equal(fewer.state, whole.state)
-    np.testing.assert_array_equal(fewer.candidates[:, :, :-2], whole.candidates[:, :, :-2])
-    assert not fewer.candidates[:, :, -2:].any()
+    np.testing.assert_array_equal(fewer.candidates[:, :, :-4], whole.candidates[:, :, :-4])
+    assert not fewer.candidates[:, :, -4:].any()
+
+
+def test_the_bottleneck_is_the_busiest_of_device_edge_and_uplink() -> None:
+    candidates = ENCODER.encode(states(100, seed=5)).candidates
+    loads = candidates[:, :, [CANDIDATE[f"{name}_load"] for name in ("device", "edge", "uplink")]]
+    assert set(loads.argmax(axis=2).ravel()) == {0, 1, 2}
+    np.testing.assert_array_equal(candidates[:, :, CANDIDATE["bottleneck_load"]], loads.max(axis=2))
+
+
+def test_the_price_of_a_miss_changes_the_cheapest_candidate_but_not_the_cheapest_on_time() -> None:
+    raw = states(300, seed=5)
+    objective = msgspec.structs.replace(MODEL.objective, miss=50 * MODEL.objective.miss)
+    dear = Encoder(msgspec.structs.replace(MODEL, objective=objective))
+    usual = ENCODER.encode(raw).candidates
+    least_if_dear = dear.encode(raw).candidates.argmin(axis=1, keepdims=True)
+    extra = np.take_along_axis(usual, least_if_dear, axis=1).max(axis=(0, 1))
+    assert extra[CANDIDATE["extra_cost"]] > 0.1
+    assert extra[CANDIDATE["extra_on_time_cost"]] < 0.001
+
+
+def test_two_features_mark_the_choice_of_the_queue_price() -> None:
+    raw = states(300, seed=5)
+    candidates = ENCODER.encode(raw).candidates
+    chosen = candidates[np.arange(len(raw)), QueuePrice(remove_tuning(MODEL)).choose(raw)]
+    assert not chosen[:, CANDIDATE["pruned"]].any()
+    assert chosen[:, CANDIDATE["queue_regret"]].max() < 0.01
+    assert candidates[:, :, CANDIDATE["pruned"]].any()
 
 
 def test_only_the_heuristics_price_depends_on_the_usual_deadline() -> None:

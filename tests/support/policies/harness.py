@@ -103,7 +103,7 @@ def heuristic_bundle(
 ) -> Bundle:
     """A bundle that mostly takes the cheapest decision, whatever the heuristic's price is."""
     bundle = make_bundle(cost_model=cost_model or true_model(), scale=0.0)
-    bundle.arrays["output_bias"][CANDIDATE["queue_regret"]] = NO_LOG_PRICE
+    bundle.arrays["output_bias"][CANDIDATE["extra_on_time_cost"] :] = NO_LOG_PRICE
     provenance = replace(bundle.manifest.provenance, created_at=made_at, scenario=scenario)
     return pack_bundle(replace(bundle, manifest=replace(bundle.manifest, provenance=provenance)))
 

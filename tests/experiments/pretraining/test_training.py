@@ -1,0 +1,92 @@
+"""Tests of the teachers, of their lessons, and of the network that learns from them."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import numpy as np
+import pytest
+
+from drlctl.agents.heuristics.queue_price import QueuePrice
+from drlctl.agents.learned.network import ScoringNetwork
+from drlctl.agents.tuning.held_out import HeldOut
+from drlctl.envs.cost.action_set import build_action_set_costs, sample_states
+from drlctl.envs.features.encoder import CANDIDATE, STATE, Encoder
+from drlctl.envs.make import load_shipped_profile, resolve
+from drlctl.envs.scenario import load_scenario
+from drlctl.experiments.pretraining.__main__ import collect_lessons
+from drlctl.experiments.pretraining.distillation import (
+    LEAST_SHARE,
+    UNTRIED_REGRET,
+    compute_regrets,
+    distil,
+)
+from drlctl.experiments.pretraining.lessons import Lesson, make_lesson
+from drlctl.experiments.pretraining.scenarios import SampledScenario
+from drlctl.experiments.pretraining.teachers import Classroom, draw_teachers
+from drlctl.runtime.errors import InvalidInput
+
+
+@pytest.mark.slow
+def test_the_first_teacher_is_the_heuristic_and_all_keep_to_the_mask() -> None:
+    model = build_action_set_costs(*resolve("congested", None))
+    rng = np.random.default_rng(0)
+    raw = sample_states(model, 200, rng)
+    teachers, classroom = draw_teachers(200, rng), Classroom(model)
+
+    of_first = classroom.choose(teachers.take(np.zeros(200, int)), raw)
+    np.testing.assert_array_equal(of_first, QueuePrice(model, dtype=np.float32).choose(raw))
+    of_all = classroom.choose(teachers, raw)
+    assert Encoder(model).encode(raw).mask[np.arange(200), of_all].all()
+    assert (of_all != of_first).any()
+
+
+def test_a_candidate_has_the_regret_of_the_best_teacher_who_chooses_it() -> None:
+    """The second and the third teacher choose alike, and nobody chooses the third candidate."""
+    candidates = np.zeros((1, 4, len(CANDIDATE)), np.float32)
+    candidates[0, 2, CANDIDATE["extra_cost"]] = 0.2
+    lesson = Lesson(
+        np.zeros((1, len(STATE)), np.float32),
+        candidates,
+        mask=np.array([[True, True, True, False]]),
+        choices=np.array([[0, 1, 1]], np.int8),
+        costs=np.float32([3, 2, 8]),
+    )
+    of_first = 0.5 / (1 + LEAST_SHARE)  # it costs 50 % more, and differs in all its decisions
+    expected = [of_first, 0.0, of_first + UNTRIED_REGRET + 0.4, 0.0]
+    assert compute_regrets(lesson)[0].tolist() == pytest.approx(expected)
+
+
+@pytest.mark.long
+def test_one_lesson_teaches_a_network_to_beat_the_heuristic_in_its_scenario() -> None:
+    settings = ["topology.uplink.rate.median_bytes_per_s=2500000", "objective.miss=50"]
+    scenario, profile = resolve(load_scenario("congested", settings=settings), None)
+    held_out = HeldOut(scenario, profile, None, 16)
+    problem = SampledScenario(scenario, profile, held_out.cost_model.decisions)
+    lesson = make_lesson(problem, np.random.default_rng(0))
+    assert lesson is not None
+
+    network = ScoringNetwork(*distil(Lesson(*(each[None] for each in lesson)), 0, num_updates=150))
+    taught = held_out.costs(lambda seen: network.compute_logits(*seen[:3]).argmax(axis=1))
+    assert taught.mean() < 0.92 * held_out.evaluate_policy(QueuePrice(held_out.cost_model)).mean()
+
+
+@pytest.mark.long
+@pytest.mark.filterwarnings("ignore:.*use of fork:DeprecationWarning")  # pytest has threads
+def test_a_stopped_training_goes_on_to_the_same_weights(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("drlctl.experiments.pretraining.__main__.NUM_SCENARIOS", 2)
+    profiles = [load_shipped_profile("digits-cnn")]
+
+    def train(seed: int = 0) -> dict[str, np.ndarray]:
+        lessons = collect_lessons(profiles, effort=0.01, seed=seed, folder=tmp_path)
+        return dict(distil(lessons, seed, num_updates=30).arrays)
+
+    whole = train()
+    (tmp_path / "sites-1.safetensors").unlink()
+    written_at_ns = (tmp_path / "generated-1.safetensors").stat().st_mtime_ns
+    with pytest.raises(InvalidInput, match="with --seed 0, got 1"):
+        train(seed=1)
+    np.testing.assert_equal(train(), whole)
+    assert (tmp_path / "generated-1.safetensors").stat().st_mtime_ns == written_at_ns
