@@ -2,8 +2,8 @@
 
     python -m drlctl.experiments.pretraining --traces FOLDER
 
-The defaults make the shipped weights. Processors round differently, so another kind gives other
-weights of about the same quality. A training that was stopped goes on when the command is repeated.
+The shipped weights come from the defaults. Their bits depend on the processor, and on details of
+the simulator and the action mask. A training that was stopped goes on when the command is repeated.
 
 In each of many random scenarios, teachers compete, which makes a lesson (lessons.py). The network
 learns from all lessons (distillation.py). The network for tau follows (tau.py).

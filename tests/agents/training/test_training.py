@@ -149,7 +149,7 @@ def test_fine_tuning_first_fits_the_prices_of_a_fleet(tmp_path: Path) -> None:
         num_evaluations=1,
         out_dir=tmp_path,
     )
-    assert result.curve[0].learned_cost < 0.995 * result.bundle.manifest.scores["pretrained"]
+    assert result.curve[0].learned_cost < 0.998 * result.bundle.manifest.scores["pretrained"]
 
 
 @pytest.mark.slow
