@@ -134,7 +134,7 @@ def test_only_fine_tuning_starts_as_the_pretrained(run: Run, tmp_path: Path) -> 
 def test_fine_tuning_first_fits_the_prices_of_a_fleet(tmp_path: Path) -> None:
     """The curve's first point is that of the network before any step of PPO."""
     settings = [
-        "topology.num_devices=16",
+        "topology.num_devices=24",
         "workload.num_requests=30",
         "workload.rate_per_s=12",
         "training.varied_share=0",
@@ -149,7 +149,7 @@ def test_fine_tuning_first_fits_the_prices_of_a_fleet(tmp_path: Path) -> None:
         num_evaluations=1,
         out_dir=tmp_path,
     )
-    assert result.curve[0].learned_cost < 0.998 * result.bundle.manifest.scores["pretrained"]
+    assert result.curve[0].learned_cost < 0.995 * result.bundle.manifest.scores["pretrained"]
 
 
 @pytest.mark.slow
