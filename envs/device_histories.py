@@ -98,8 +98,8 @@ class _ArrayStacks:
 def guard_first_device(device: int, num_devices: int) -> int:
     """The device for the info of `reset`.
 
-    The wrappers of a SubprocVecEnv are out of reach. So there the number checks them itself when it
-    arrives in their process, and is then a plain one.
+    The wrappers around a SubprocVecEnv are in the parent process. So a worker returns a subclass of
+    int, which checks those wrappers when the parent unpickles it, and becomes a plain int there.
     """
     if num_devices == 1 or not is_in_subprocess():
         return device

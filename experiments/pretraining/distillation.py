@@ -41,7 +41,7 @@ FIRST_PRICES = {"queue_regret": 8.0, "pruned": 3.0}
 """With these, an untrained scorer decides almost like the heuristic."""
 
 # These constants were chosen on a hundred generated scenarios, from the seed 90,000 on.
-OF_WORSE = 2.0
+LOSS_WEIGHT = 2.0
 """A teacher's loss against the untuned heuristic counts this many times as much as a gain."""
 LEAST_SHARE = 0.07
 """It is added to the share of the decisions in which a teacher differs from the best one.
@@ -67,7 +67,7 @@ def compute_regrets(lesson: Lesson) -> Float32:
     costs, choices = lesson.costs, lesson.choices
     usual_cost = np.sort(costs)[: len(costs) // 2].mean()
     losses = (costs - costs[0]) / usual_cost
-    losses = np.where(losses > 0, OF_WORSE * losses, losses).clip(-MAX_REGRET, MAX_REGRET)
+    losses = np.where(losses > 0, LOSS_WEIGHT * losses, losses).clip(-MAX_REGRET, MAX_REGRET)
 
     best = losses.argmin()
     differing_shares = (choices != choices[:, [best]]).mean(axis=0)

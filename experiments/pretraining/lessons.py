@@ -15,12 +15,13 @@ from typing import NamedTuple
 import numpy as np
 
 from drlctl.agents.learned.network import Float32
+from drlctl.agents.tuning.episodes import play_episodes
 from drlctl.envs.features.encoder import Encoder
 from drlctl.envs.observation_batch import RawState
 from drlctl.envs.simulation.compiled.simulator import VectorSim
 from drlctl.envs.simulation.supported import list_event_driven_features
 from drlctl.experiments.pretraining.scenarios import SampledScenario
-from drlctl.experiments.pretraining.teachers import Classroom, Teachers, draw_teachers
+from drlctl.experiments.pretraining.teachers import TeacherPolicy, Teachers, draw_teachers
 
 NUM_TEACHERS = 48
 USUAL_STEPS = 480
@@ -29,8 +30,10 @@ USUAL_STEPS = 480
 A scenario with longer episodes is played only with the probability USUAL_STEPS / steps. Otherwise
 large fleets would take most of the time.
 """
-NUM_MOMENTS, NUM_OBSERVATIONS = 32, 64
-"""A lesson has so many observations, from so many steps.
+NUM_STEPS_SEEN, NUM_ENVS_SEEN = 32, 4
+"""The observations are drawn from this many steps, and this many environments at each."""
+NUM_OBSERVATIONS = 64
+"""The observations of a lesson.
 
 They share the noise of the costs, so more would teach little.
 """
@@ -62,15 +65,22 @@ def make_lesson(problem: SampledScenario, rng: np.random.Generator) -> Lesson | 
     sim = VectorSim(
         scenario, profile, len(by_env), decisions=decisions, expected_error=True, pool_size=1
     )
-    classroom = Classroom(sim.cost_model)
+    policy = TeacherPolicy(sim.cost_model)
     seeds = np.tile(rng.integers(2**31, size=num_episodes), NUM_TEACHERS)
-    moments = rng.choice(sim.num_requests, min(NUM_MOMENTS, sim.num_requests), replace=False)
-    totals, seen = _play(sim, seeds, classroom, teachers.take(by_env), set(moments.tolist()))
+    steps = rng.choice(sim.num_requests, min(NUM_STEPS_SEEN, sim.num_requests), replace=False)
+    playing = teachers.take(by_env)
+    are_seen = iter(np.isin(np.arange(sim.num_requests), steps))
+    seen: list[RawState] = []
 
-    costs = totals.reshape(NUM_TEACHERS, -1).mean(axis=1) / sim.num_requests
+    def act(raw: RawState) -> np.ndarray:
+        if next(are_seen):
+            seen.append(raw.part(np.arange(len(seeds))))  # a copy
+        return policy.choose(playing, raw)
+
+    costs = play_episodes(sim, seeds, act).reshape(NUM_TEACHERS, -1).mean(axis=1)
     is_better = costs <= max(np.median(costs), costs[0])
-    envs = rng.choice(np.flatnonzero(is_better[by_env]), (len(seen), NUM_TEACHERS // 12))
-    observed = _ask_teachers(classroom, teachers, Encoder(sim.cost_model), seen, envs)
+    envs = rng.choice(np.flatnonzero(is_better[by_env]), (len(seen), NUM_ENVS_SEEN))
+    observed = _ask_teachers(policy, teachers, Encoder(sim.cost_model), seen, envs)
 
     rows = np.flatnonzero(observed[2].sum(axis=1) > 1)
     if not len(rows) or costs.min() <= 0:
@@ -81,34 +91,18 @@ def make_lesson(problem: SampledScenario, rng: np.random.Generator) -> Lesson | 
     return Lesson(state, *kept, costs.astype(np.float32))
 
 
-def _play(
-    sim: VectorSim, seeds: np.ndarray, classroom: Classroom, by_env: Teachers, moments: set[int]
-) -> tuple[np.ndarray, list[RawState]]:
-    """The total cost in each environment, and the observations at the steps `moments`."""
-    raw = sim.reset(seeds)
-    totals = np.zeros(len(seeds))
-    seen = []
-    for index in range(sim.num_requests):
-        if index in moments:
-            seen.append(raw.part(np.arange(len(seeds))))
-        step = sim.step(classroom.choose(by_env, raw))
-        totals -= step.reward
-        raw = step.raw
-    return totals, seen
-
-
 def _ask_teachers(
-    classroom: Classroom,
+    policy: TeacherPolicy,
     teachers: Teachers,
     encoder: Encoder,
     seen: Sequence[RawState],
     envs: np.ndarray,
 ) -> list[np.ndarray]:
-    """The state, candidates and mask of some environments at each moment, and all choices there."""
+    """The state, candidates and mask of some environments at each step, and all choices there."""
     tiled = teachers.take(np.tile(np.arange(NUM_TEACHERS), envs.shape[1]))
     parts = []
     for raw, chosen in zip(seen, envs, strict=True):
-        choices = classroom.choose(tiled, raw.part(chosen.repeat(NUM_TEACHERS)))
+        choices = policy.choose(tiled, raw.part(chosen.repeat(NUM_TEACHERS)))
         parts.append((*encoder.encode(raw.part(chosen))[:3], choices.reshape(-1, NUM_TEACHERS)))
     return [np.concatenate(arrays) for arrays in zip(*parts, strict=True)]
 

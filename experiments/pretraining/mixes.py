@@ -28,7 +28,7 @@ class Mix(NamedTuple):
     """The owners take turns with these, so that every few scenarios have all kinds of action."""
     private_share: float = 0.3
     """These have a privacy limit, if their profile allows one."""
-    dear_miss_share: float = 0.4
+    costly_miss_share: float = 0.4
     """These have a heavy weight on misses, as under an on-time goal."""
     site_weights_share: float = 0.5
     """These have the other weights of a site, or similar ones."""
@@ -42,12 +42,12 @@ class Mix(NamedTuple):
 USUAL_MIX = Mix()
 """The pretrained policy is judged on these."""
 HARD_MIX = Mix(
-    private_share=0.6, dear_miss_share=0.7, saturated_share=1.0, saturated_loads=(0.7, 1.5)
+    private_share=0.6, costly_miss_share=0.7, saturated_share=1.0, saturated_loads=(0.7, 1.5)
 )
 BUSY_SITE_MIX = Mix(
     rules=(EXACT, DEGRADING),
     private_share=0.05,
-    dear_miss_share=0.1,
+    costly_miss_share=0.1,
     site_weights_share=1.0,
     saturated_share=1.0,
     saturated_loads=(0.6, 1.8),

@@ -292,7 +292,7 @@ def _draw_objective(
     """The owner's weights, plus the prices at which the goals of a device may settle."""
     weights = _draw_weights(deadline_s, device_s, input_bytes, rng, mix)
     miss_cost = price_miss(weights, deadline_s)
-    if rng.random() < mix.dear_miss_share:
+    if rng.random() < mix.costly_miss_share:
         weights = replace(weights, miss=draw_log(rng, 1, MAX_MISS))
     if rng.random() < BUDGET_SHARE:
         per_byte = miss_cost * draw_log(rng, 0.01, 0.5) / input_bytes

@@ -19,29 +19,29 @@ from drlctl.envs.observation_batch import RawState
 from drlctl.envs.scenario import USUAL_QUEUE_FACTORS, FleetFactors
 
 
-class Change(NamedTuple):
-    """So large a share of the teachers draws a value from a range, with a uniform logarithm."""
+class LogUniform(NamedTuple):
+    """A log-uniform distribution, from which only a share of the teachers draws a constant."""
 
     share: float
     low: float
     high: float
 
     def draw(self, shape: tuple[int, int], usual: float, rng: np.random.Generator) -> np.ndarray:
-        """Random values, of which the others are `usual`."""
+        """Draw that share of the values, and set the others to `usual`."""
         values = np.exp(rng.uniform(np.log(self.low), np.log(self.high), shape))
         return np.where(rng.random(shape) < self.share, values, usual)
 
 
 # The ranges enclose the constants that tuning has found in a hundred scenarios.
-OF_EACH_QUEUE, OF_ALL_QUEUES = Change(0.4, 0.03, 30), Change(0.3, 0.01, 5)
+OF_EACH_QUEUE, OF_ALL_QUEUES = LogUniform(0.4, 0.03, 30), LogUniform(0.3, 0.01, 5)
 """Multipliers of the queue factors."""
-OF_FLEET = Change(0.4, 0.1, 10)
+OF_FLEET = LogUniform(0.4, 0.1, 10)
 """A multiplier of each fleet factor."""
-DEVICE_PRICE, SHARED_PRICE = Change(0.3, 0.002, 10), Change(0.2, 0.002, 3)
+DEVICE_PRICE, SHARED_PRICE = LogUniform(0.3, 0.002, 10), LogUniform(0.2, 0.002, 3)
 """The load factors for a second of the device, and for one of the uplink or the edge."""
-PRICE_IN_FLIGHT = Change(0.15, 0.001, 0.7)
+PRICE_IN_FLIGHT = LogUniform(0.15, 0.001, 0.7)
 """The load factors by which those grow with each request in flight."""
-OF_MISS = Change(0.4, 0.1, 4)
+OF_MISS = LogUniform(0.4, 0.1, 4)
 """A multiplier of the price of a predicted miss."""
 PRUNING_SHARE = 0.4
 
@@ -80,7 +80,7 @@ def draw_teachers(num: int, rng: np.random.Generator) -> Teachers:
     return Teachers(factors.astype(np.float32), load_factors.astype(np.float32), prunes)
 
 
-class Classroom:
+class TeacherPolicy:
     """Lets teachers choose among the decisions of a cost model."""
 
     def __init__(self, cost_model: CostModel) -> None:

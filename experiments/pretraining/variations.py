@@ -24,7 +24,7 @@ from drlctl.runtime.transport.link_rates import CellularRate
 BASE_SCENARIOS = ("congested", "cellular", "grocery", "grocery-private")
 CHANGED_SHARE = 0.5
 """Each of the numbers is changed in this share of the variations."""
-DEAR_MISS_SHARE = 0.75
+COSTLY_MISS_SHARE = 0.75
 SECOND_SERVER_SHARE, DEGRADING_SHARE = 0.6, 0.7
 NUM_REQUESTS = 160
 
@@ -50,7 +50,7 @@ def draw_variation(seed: int) -> SampledScenario:
     if rng.random() < CHANGED_SHARE / 2:
         workload = replace(workload, rate_per_s=workload.burst_rate_per_s)
 
-    miss = draw_log(rng, 1, MAX_MISS) if rng.random() < DEAR_MISS_SHARE else 1.0
+    miss = draw_log(rng, 1, MAX_MISS) if rng.random() < COSTLY_MISS_SHARE else 1.0
     scenario = replace(
         _change_machines(scenario, cores, draw_factor(0.3, 12)),
         workload=workload,

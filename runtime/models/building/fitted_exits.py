@@ -77,8 +77,8 @@ class ExitFitter:
             raise InvalidModel("the network must have one output of float32")
         if not len(train.labels):
             raise InvalidModel(
-                "no example is left to fit exits, besides copies of those that test them; give"
-                " more different ones"
+                "all examples that could fit the exits are copies of those that test them; give"
+                " more varied examples"
             )
 
         flops = {cut.tensors: cut.flops for cut in find_cuts(exact.model.graph)}

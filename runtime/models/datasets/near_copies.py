@@ -34,10 +34,10 @@ def number_shots(files: Sequence[Path | bytes]) -> np.ndarray:
     from scipy.sparse.csgraph import connected_components  # takes a second
 
     thumbnails = np.stack(map_in_threads(_read_thumbnail, files))
-    centred = _describe(thumbnails, MAX_SHIFT, MAX_SHIFT)
+    centred = _embed_window(thumbnails, MAX_SHIFT, MAX_SHIFT)
     are_near = np.zeros((len(files), len(files)), bool)
     for top, left in np.ndindex(2 * MAX_SHIFT + 1, 2 * MAX_SHIFT + 1):
-        are_near |= centred @ _describe(thumbnails, top, left).T > MIN_CORRELATION
+        are_near |= centred @ _embed_window(thumbnails, top, left).T > MIN_CORRELATION
     shots: np.ndarray = connected_components(are_near, directed=False)[1]
     return shots
 
@@ -51,7 +51,7 @@ def _read_thumbnail(file: Path | bytes) -> np.ndarray:
     return put_channels_first(image)
 
 
-def _describe(thumbnails: np.ndarray, top: int, left: int) -> np.ndarray:
+def _embed_window(thumbnails: np.ndarray, top: int, left: int) -> np.ndarray:
     """A unit vector for a window of each thumbnail. Their products are correlations."""
     side = SIDE - 2 * MAX_SHIFT
     window = thumbnails[:, :, top : top + side, left : left + side]

@@ -51,7 +51,7 @@ def evaluate(name: str, settings: list[str]) -> tuple[float, float]:
     return rule, learned
 
 
-DEAR_OVERLOAD = [
+COSTLY_OVERLOAD = [
     "objective.miss=180",
     "topology.device.cores=4",
     "workload.deadline_s=1.4",
@@ -70,14 +70,14 @@ def test_it_costs_hardly_more_than_the_untuned_heuristic(name: str) -> None:
 
 
 @pytest.mark.long
-def test_it_stays_near_the_heuristic_in_an_overload_with_dear_misses() -> None:
+def test_it_stays_near_the_heuristic_in_an_overload_with_costly_misses() -> None:
     """A single miss in the 48 episodes adds about 2 %."""
-    rule, learned = evaluate("grocery-private", DEAR_OVERLOAD)
+    rule, learned = evaluate("grocery-private", COSTLY_OVERLOAD)
     assert learned < 1.1 * rule
 
 
 @pytest.mark.long
-def test_dear_misses_buy_no_speed_with_errors_if_nothing_is_late() -> None:
+def test_costly_misses_buy_no_speed_with_errors_if_nothing_is_late() -> None:
     fast_link = "topology.uplink.rate.median_bytes_per_s=2500000"
     usual, dear = (evaluate("congested", [fast_link, f"objective.miss={m}"])[1] for m in (1, 50))
     assert dear < 1.03 * usual

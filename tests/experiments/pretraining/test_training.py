@@ -23,7 +23,7 @@ from drlctl.experiments.pretraining.distillation import (
 )
 from drlctl.experiments.pretraining.lessons import Lesson, make_lesson
 from drlctl.experiments.pretraining.scenarios import SampledScenario
-from drlctl.experiments.pretraining.teachers import Classroom, draw_teachers
+from drlctl.experiments.pretraining.teachers import TeacherPolicy, draw_teachers
 from drlctl.runtime.errors import InvalidInput
 
 
@@ -32,11 +32,11 @@ def test_the_first_teacher_is_the_heuristic_and_all_keep_to_the_mask() -> None:
     model = build_action_set_costs(*resolve("congested", None))
     rng = np.random.default_rng(0)
     raw = sample_states(model, 200, rng)
-    teachers, classroom = draw_teachers(200, rng), Classroom(model)
+    teachers, policy = draw_teachers(200, rng), TeacherPolicy(model)
 
-    of_first = classroom.choose(teachers.take(np.zeros(200, int)), raw)
+    of_first = policy.choose(teachers.take(np.zeros(200, int)), raw)
     np.testing.assert_array_equal(of_first, QueuePrice(model, dtype=np.float32).choose(raw))
-    of_all = classroom.choose(teachers, raw)
+    of_all = policy.choose(teachers, raw)
     assert Encoder(model).encode(raw).mask[np.arange(200), of_all].all()
     assert (of_all != of_first).any()
 
