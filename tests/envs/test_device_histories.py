@@ -111,9 +111,9 @@ def test_a_memory_that_would_mix_devices_is_refused() -> None:
         recurrent("MlpLstmPolicy", drlctl.make_sb3_vec(FLEET, 2, view=Rate, pool_size=2)).learn(1)
 
 
-@pytest.mark.filterwarnings("ignore:.*use of fork:DeprecationWarning")  # pytest has threads
+@pytest.mark.long
 def test_a_stack_is_refused_if_the_environments_are_in_other_processes() -> None:
-    with closing(SubprocVecEnv([_make_single], start_method="fork")) as vector:
+    with closing(SubprocVecEnv([_make_single], start_method="spawn")) as vector:
         vector.reset()
         assert type(vector.reset_infos[0]["device"]) is int
         with pytest.raises(InvalidInput, match=r"VecFrameStack would mix .* without SubprocVecEnv"):

@@ -14,7 +14,6 @@ from drlctl.envs.cost.action_set import build_action_set_costs, sample_states
 from drlctl.envs.features.encoder import CANDIDATE, STATE, Encoder
 from drlctl.envs.make import load_shipped_profile, resolve
 from drlctl.envs.scenario import load_scenario
-from drlctl.experiments.pretraining.__main__ import collect_lessons
 from drlctl.experiments.pretraining.distillation import (
     LEAST_SHARE,
     UNTRIED_REGRET,
@@ -22,6 +21,7 @@ from drlctl.experiments.pretraining.distillation import (
     distil,
 )
 from drlctl.experiments.pretraining.lessons import Lesson, make_lesson
+from drlctl.experiments.pretraining.rounds import collect_lessons
 from drlctl.experiments.pretraining.scenarios import SampledScenario
 from drlctl.experiments.pretraining.teachers import TeacherPolicy, draw_teachers
 from drlctl.runtime.errors import InvalidInput
@@ -72,11 +72,10 @@ def test_one_lesson_teaches_a_network_to_beat_the_heuristic_in_its_scenario() ->
 
 
 @pytest.mark.long
-@pytest.mark.filterwarnings("ignore:.*use of fork:DeprecationWarning")  # pytest has threads
 def test_a_stopped_training_goes_on_to_the_same_weights(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("drlctl.experiments.pretraining.__main__.NUM_SCENARIOS", 2)
+    monkeypatch.setattr("drlctl.experiments.pretraining.rounds.NUM_SCENARIOS", 2)
     profiles = [load_shipped_profile("digits-cnn")]
 
     def train(seed: int = 0) -> dict[str, np.ndarray]:
