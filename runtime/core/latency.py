@@ -1,9 +1,8 @@
 """The latency estimate of an attempt, and the dispatcher's rules that follow from it.
 
 These are pure functions, which the compiled simulator compiles too. runtime/core/estimator.py
-collects their arguments. The constants were chosen with
-`python -m benchmarks.serving.busy_site.simulated`, on other seeds than those of the published
-results.
+collects their arguments. To see the effect of a constant, simulate the sites of
+benchmarks/serving/sites/busy.py.
 """
 
 from __future__ import annotations

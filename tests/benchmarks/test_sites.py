@@ -12,6 +12,7 @@ from typing import Any
 import pytest
 
 from benchmarks.serving.sites.__main__ import SiteScore
+from benchmarks.serving.sites.busy import BUSY_SITES
 from benchmarks.serving.sites.generator import (
     BATCHING_GPU,
     FIRST_WITH_OUTAGES,
@@ -86,6 +87,15 @@ def test_drlctl_is_close_to_the_rival_on_the_named_sites(tmp_path: Path) -> None
     for score in scores:
         assert min(score.hard, score.soft) >= score.rival - 5, score
         assert score.soft >= score.hard - 3, score
+
+
+@pytest.mark.slow
+def test_the_busy_site_keeps_up_in_overload_only_if_it_may_degrade() -> None:
+    exact, degraded = (
+        play_drlctl(BUSY_SITES[name]._replace(duration_s=8), seed=1).compute_on_time_percent()
+        for name in ("busy-over", "busy-over-degrade")
+    )
+    assert 70 < exact < 92 < 98 < degraded
 
 
 @pytest.mark.parametrize("is_hard", [True, False])

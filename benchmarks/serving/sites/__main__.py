@@ -17,12 +17,14 @@ from multiprocessing import get_context
 from statistics import fmean
 from typing import NamedTuple
 
+from benchmarks.serving.sites.busy import BUSY_SITES
 from benchmarks.serving.sites.generator import NAMED_SITES, RECOVERY_S, draw_site
 from benchmarks.serving.sites.nodes import play_drlctl
 from benchmarks.serving.sites.rival import play_rival, tune_rival
 from benchmarks.tables import Recorder, Share, TableWriter
 from drlctl.runtime.host.limits import count_usable_cores
 
+BY_NAME = NAMED_SITES | BUSY_SITES
 TUNING_SEED, TEST_SEED = 0, 1
 TOLERANCE_POINTS = 3.0
 NUM_WORST = 5
@@ -43,7 +45,7 @@ class SiteScore(NamedTuple):
 
 def judge(name: str) -> SiteScore:
     logging.disable(logging.WARNING)
-    site = draw_site(int(name)) if name.isdecimal() else NAMED_SITES[name]
+    site = draw_site(int(name)) if name.isdecimal() else BY_NAME[name]
     rival = play_rival(site, tune_rival(site, TUNING_SEED), TEST_SEED)
     hard = play_drlctl(site._replace(has_hard_deadlines=True), TEST_SEED)
     soft = play_drlctl(site._replace(has_hard_deadlines=False), TEST_SEED)
@@ -77,13 +79,13 @@ def add_summary(table: TableWriter, comparison: str, points: dict[str, float]) -
 def main() -> None:
     formatter = argparse.RawDescriptionHelpFormatter
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=formatter)
-    parser.add_argument("sites", nargs="*", help=f"numbers, or {', '.join(NAMED_SITES)}")
+    parser.add_argument("sites", nargs="*", help=f"numbers, or {', '.join(BY_NAME)}")
     parser.add_argument("--first", type=int, default=300_000, help="the first site's number")
     parser.add_argument("--count", type=int, default=20)
     given = parser.parse_args()
     names = given.sites or [str(given.first + index) for index in range(given.count)]
-    if unknown := [name for name in names if not (name.isdecimal() or name in NAMED_SITES)]:
-        parser.error(f"expected a number or one of {', '.join(NAMED_SITES)}, got {unknown[0]}")
+    if unknown := [name for name in names if not (name.isdecimal() or name in BY_NAME)]:
+        parser.error(f"expected a number or one of {', '.join(BY_NAME)}, got {unknown[0]}")
 
     recorder = Recorder()
     table = recorder.start_table(
