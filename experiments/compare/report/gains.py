@@ -98,7 +98,7 @@ def report_gains(summary: Summary) -> list[Block]:
             name_correct_column(summary),
             "policy",
         ),
-        rows=tuple((row.name, *format_shares(row), _describe_policy(row)) for row in rows),
+        rows=tuple((row.name, *format_shares(row), describe_policy(row)) for row in rows),
         emphasised=[row.name for row in rows].index(DRLCTL),
         prose="policy",
         name="with-and-without",
@@ -112,7 +112,7 @@ def report_gains(summary: Summary) -> list[Block]:
     return [grid, Text(lines, "soft")]
 
 
-def _describe_policy(row: ServingResult) -> str:
+def describe_policy(row: ServingResult) -> str:
     """The name of a row's policy, or else the results of its tuning."""
     decision = row.pinned
     if decision is None or decision.pin is None:
