@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Any
 import numpy as np
 import numpy.typing as npt
 
-from drlctl.runtime.config.units import format_number
+from drlctl.runtime.config.units import format_bandwidth
 from drlctl.runtime.host.extras import make_extra_error
 from drlctl.runtime.messages import TIERS, Decision, Observation, Outcome
 
@@ -146,7 +146,7 @@ def _draw_link(axes: Axes, left: float, observation: Observation | None, index: 
     )
     if observation is not None:
         link = observation.links[index]
-        rate = f"{format_number(link.rate_bytes_per_s / 1e6, 2)} MB/s"
+        rate = format_bandwidth(link.rate_bytes_per_s)
         outstanding = f"{link.outstanding_bytes / 1e3:.0f} kB"
         axes.text(left + 0.4, 1.35, rate, color=SOFT, fontsize=8, ha="center")
         axes.text(left + 0.4, 1.05, outstanding, color=SOFT, fontsize=8, ha="center")
