@@ -19,7 +19,7 @@ from drlctl.agents.policy import Policy
 from drlctl.agents.rollout import run_episode
 from drlctl.agents.training.configs import Algorithm
 from drlctl.client.client import Client
-from drlctl.envs.cost.model import build_cost_model
+from drlctl.envs.cost.building import build_cost_model
 from drlctl.envs.cost.owner_rules import build_owner_rules
 from drlctl.envs.make import AnyProfile, AnyScenario, resolve
 from drlctl.envs.objective import OwnPrice
@@ -31,9 +31,9 @@ from drlctl.experiments.compare.make_records import Annotator, RecordSources
 from drlctl.experiments.compare.matchup import summarise_run
 from drlctl.experiments.compare.own_price import CheckedPrice
 from drlctl.experiments.compare.policies import LEARNED
-from drlctl.experiments.compare.report.simulated import SPLIT
 from drlctl.experiments.compare.report.summary import Summary
 from drlctl.experiments.compare.report.sweep import read_sweep
+from drlctl.experiments.compare.simulated_episodes import SPLIT
 from drlctl.experiments.compare.simulation import SimulatorRunner
 from drlctl.experiments.compare.sweep import run_sweep, vary_scenario
 from drlctl.experiments.results.records import Record

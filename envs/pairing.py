@@ -20,7 +20,9 @@ from typing import NamedTuple
 
 from msgspec.structs import replace
 
-from drlctl.envs.cost.model import CostModel, build_cost_model, list_allowed_decisions
+from drlctl.envs.cost.building import build_cost_model
+from drlctl.envs.cost.decisions import list_allowed_decisions
+from drlctl.envs.cost.model import CostModel
 from drlctl.envs.cost.predictor import Predictor
 from drlctl.envs.cost.ranges import compute_median_rate
 from drlctl.envs.lossy import DEFAULT_CODECS

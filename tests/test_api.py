@@ -10,7 +10,7 @@ import pytest
 
 import drlctl
 from drlctl.agents.heuristics.greedy import Greedy
-from drlctl.experiments.compare.report.simulated import FIRST_SEED
+from drlctl.experiments.compare.simulated_episodes import FIRST_SEED
 
 ROOT = Path(__file__).parents[1]
 SHORT = ["workload.num_requests=30", "evaluation.num_requests=30", "queue_factors=[1.0, 0.3, 6.0]"]

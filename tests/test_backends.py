@@ -12,7 +12,7 @@ import numpy as np
 import pytest
 
 from drlctl import Client
-from drlctl.runtime.transport.sockets import parse_port
+from drlctl.runtime.transport.addresses import parse_port
 from tests.support.live.processes import ENVIRONMENT, run_cli, until
 from tests.support.live.sites import LIMIT_S, environment, free_address, running
 from tests.support.live.triton import run_triton, skip_without_triton

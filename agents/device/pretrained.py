@@ -29,7 +29,8 @@ from drlctl.agents.heuristics.pretrained import build_pretrained_bundle
 from drlctl.agents.learned.bundle import Bundle, Provenance, pack_bundle
 from drlctl.agents.own_policies import find_heuristic
 from drlctl.envs.cost.action_set import build_general_action_set
-from drlctl.envs.cost.model import CostModel, build_cost_model
+from drlctl.envs.cost.building import build_cost_model
+from drlctl.envs.cost.model import CostModel
 from drlctl.envs.scenario import NO_TECHNIQUES, Scenario, load_scenario
 from drlctl.runtime.artifacts.losses import (
     ALL_TECHNIQUES,

@@ -32,7 +32,7 @@ from numpy.typing import DTypeLike
 
 from drlctl.agents.heuristics.base import Heuristic
 from drlctl.envs.cost.model import CostModel
-from drlctl.envs.cost.predictor import Timeline
+from drlctl.envs.cost.timeline import Timeline
 from drlctl.envs.observation_batch import FloatArray, RawState
 
 

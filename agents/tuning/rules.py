@@ -16,7 +16,8 @@ from drlctl.agents.policy import BatchPolicy
 from drlctl.agents.tuning.cross_entropy import FIRST_SEED
 from drlctl.agents.tuning.held_out import HeldOut
 from drlctl.agents.tuning.queue_factors import add_queue_factors
-from drlctl.envs.cost.model import CostModel, build_cost_model
+from drlctl.envs.cost.building import build_cost_model
+from drlctl.envs.cost.model import CostModel
 from drlctl.envs.observation_batch import FloatArray
 from drlctl.envs.scenario import Scenario
 from drlctl.runtime.profiling.profile import Profile

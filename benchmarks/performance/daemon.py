@@ -19,7 +19,8 @@ from drlctl.agents.device.named_policies import NamedPolicy, NamedPolicyProcess
 from drlctl.agents.learned.bundle import Bundle, BundleManifest, Provenance
 from drlctl.agents.learned.network import NetworkShape
 from drlctl.envs.cost.action_set import build_action_set, hash_decisions
-from drlctl.envs.cost.model import CostModel, build_cost_model
+from drlctl.envs.cost.building import build_cost_model
+from drlctl.envs.cost.model import CostModel
 from drlctl.envs.features.encoder import CANDIDATE_FIELDS, STATE_FIELDS, list_feature_names
 from drlctl.envs.scenario import load_scenario
 from drlctl.runtime.messages import LinkView, NodeView, Observation

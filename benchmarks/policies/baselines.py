@@ -26,9 +26,9 @@ from drlctl.envs.make import resolve
 from drlctl.experiments.compare.comparison import Comparison, Contenders, RunTarget, load_bundles
 from drlctl.experiments.compare.evaluate import adapt_for_evaluation
 from drlctl.experiments.compare.policies import get_default_simulated_names
-from drlctl.experiments.compare.report.simulated import FIRST_SEED, SPLIT, Simulated, simulate
 from drlctl.experiments.compare.report.summarise import summarise
 from drlctl.experiments.compare.report.summary import CLAIRVOYANT, PolicySummary, Summary
+from drlctl.experiments.compare.simulated_episodes import FIRST_SEED, SPLIT, Simulated, simulate
 from drlctl.experiments.compare.simulation import SimulatorRunner
 from drlctl.experiments.results.columns import Results
 from drlctl.experiments.studies.reports import write_report

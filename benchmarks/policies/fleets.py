@@ -41,7 +41,7 @@ from drlctl.envs.pairing import ProfiledScenario
 from drlctl.envs.scenario import USUAL_QUEUE_FACTORS, Scenario
 from drlctl.envs.workload import BackgroundConfig
 from drlctl.experiments.compare.evaluate import adapt_for_evaluation
-from drlctl.experiments.compare.report.simulated import FIRST_SEED, simulate
+from drlctl.experiments.compare.simulated_episodes import FIRST_SEED, simulate
 from drlctl.experiments.results.columns import Results
 from drlctl.experiments.results.difference import compute_difference
 from drlctl.experiments.results.metrics import find_worst_device_cost

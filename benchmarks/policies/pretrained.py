@@ -29,7 +29,7 @@ from drlctl.agents.policy import BatchPolicy
 from drlctl.agents.training.train import train
 from drlctl.agents.tuning.held_out import HeldOut
 from drlctl.agents.tuning.queue_factors import add_queue_factors
-from drlctl.envs.cost.model import build_cost_model
+from drlctl.envs.cost.building import build_cost_model
 from drlctl.envs.make import load_shipped_profile
 from drlctl.envs.objective import price_miss
 from drlctl.envs.scenario import Scenario

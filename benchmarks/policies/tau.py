@@ -66,7 +66,7 @@ from drlctl.envs.workload import draw_requests
 from drlctl.experiments.compare.evaluate import adapt_for_evaluation
 from drlctl.experiments.compare.evaluate import schedule as schedule_turns
 from drlctl.experiments.compare.policies import make_learned_rule
-from drlctl.experiments.compare.report.simulated import FIRST_SEED, SPLIT
+from drlctl.experiments.compare.simulated_episodes import FIRST_SEED, SPLIT
 from drlctl.experiments.profiles.profiling import ensure_pair
 from drlctl.experiments.results.stats import estimate_mean, estimate_saving
 from drlctl.runtime.messages import FitJob

@@ -21,8 +21,8 @@ from drlctl.agents.learned.policy import BundlePolicy
 from drlctl.agents.training.train import train
 from drlctl.agents.tuning.held_out import HeldOut
 from drlctl.agents.tuning.queue_factors import add_queue_factors
+from drlctl.envs.cost.building import build_cost_model
 from drlctl.envs.cost.comparison import RequestComparer
-from drlctl.envs.cost.model import build_cost_model
 from drlctl.envs.pairing import pair
 from drlctl.envs.scenario import Scenario, read_scenario
 from drlctl.envs.workload import SampledRequests, draw_requests

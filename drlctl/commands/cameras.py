@@ -92,7 +92,7 @@ def _configure_pages(http: str, address: str) -> PagesConfig | None:
     from drlctl.monitoring.http_status import PagesConfig
     from drlctl.operate.joined_node import configure_pages
     from drlctl.operate.services import find_frontend_machine
-    from drlctl.runtime.transport.sockets import is_local
+    from drlctl.runtime.transport.addresses import is_local
 
     if not http:
         return None

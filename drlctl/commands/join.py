@@ -235,7 +235,7 @@ def _print_verdict(folder: Path, machine: Machine, stop: threading.Event | None 
         return
 
     from drlctl.operate.status import wait_for_verdicts
-    from drlctl.runtime.transport.sockets import parse_port
+    from drlctl.runtime.transport.addresses import parse_port
     from drlctl.site.local_nodes import format_node_address
 
     if parse_port(machine.listen):  # a node on a random port cannot be found

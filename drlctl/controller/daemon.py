@@ -68,11 +68,12 @@ from drlctl.runtime.messages import (
     StatusQuery,
 )
 from drlctl.runtime.messages.health import Problem
+from drlctl.runtime.transport.addresses import is_wildcard
 from drlctl.runtime.transport.codecs.raw import Frame
 from drlctl.runtime.transport.compatibility import NOTICE
 from drlctl.runtime.transport.compressed_reports import expand_requests
 from drlctl.runtime.transport.frames import to_frames, unseal
-from drlctl.runtime.transport.sockets import Context, Descriptor, Poller, Router, Waker, is_wildcard
+from drlctl.runtime.transport.sockets import Context, Descriptor, Poller, Router, Waker
 from drlctl.site.folder import get_measured_dir
 from drlctl.site.members import read_members
 from drlctl.site.registry import REMOVED, Registry, SiteFacts

@@ -26,7 +26,7 @@ from drlctl.http_server.server import HttpServer, parse_host_port
 from drlctl.http_server.tls import LoadCertificate
 from drlctl.runtime.errors import InvalidConfig
 from drlctl.runtime.keys.keyring import METRICS_TOKEN, read_token
-from drlctl.runtime.transport.sockets import is_local
+from drlctl.runtime.transport.addresses import is_local
 
 if TYPE_CHECKING:
     from drlctl.runtime.node.process import NodeLoop

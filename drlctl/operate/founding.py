@@ -42,7 +42,7 @@ from drlctl.runtime.messages.site import MemberKind
 from drlctl.runtime.models.build import ensure_trained_model
 from drlctl.runtime.storage.files import write_json
 from drlctl.runtime.storage.text import read_text
-from drlctl.runtime.transport.sockets import (
+from drlctl.runtime.transport.addresses import (
     check_listen,
     format_tcp_address,
     from_this_host,

@@ -41,7 +41,7 @@ from drlctl.runtime.node.config import NodeConfig
 from drlctl.runtime.node.lending_port import Sharing
 from drlctl.runtime.node.workers.fork_server import FORK_SERVER
 from drlctl.runtime.node.workers.release_loader import OtherConfiguration
-from drlctl.runtime.transport.sockets import is_local, parse_port
+from drlctl.runtime.transport.addresses import is_local, parse_port
 from drlctl.site.folder import occupy
 from drlctl.site.follower import Follower, RunningMember
 from drlctl.site.machine import Machine, leave_site

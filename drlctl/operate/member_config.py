@@ -19,7 +19,7 @@ from drlctl.runtime.inference.providers import BackendConfig
 from drlctl.runtime.messages import TIERS, Tier
 from drlctl.runtime.node.config import NodeConfig
 from drlctl.runtime.training.access import TrainingAccess, list_allowed_names
-from drlctl.runtime.transport.sockets import parse_port
+from drlctl.runtime.transport.addresses import parse_port
 from drlctl.site.machine import Machine, NodeOptions
 from drlctl.site.site_config import parse_site_config
 

@@ -26,7 +26,7 @@ from drlctl.agents.heuristics.queue_price import QueuePrice
 from drlctl.agents.heuristics.selection import Static
 from drlctl.agents.learned.policy import BundlePolicy
 from drlctl.agents.rollout import EvaluatedPolicy, PlayedEpisode
-from drlctl.envs.cost.model import build_cost_model
+from drlctl.envs.cost.building import build_cost_model
 from drlctl.envs.pairing import ProfiledScenario
 from drlctl.envs.system import SystemStep
 from drlctl.envs.workload import BackgroundConfig, draw_requests

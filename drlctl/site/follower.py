@@ -27,17 +27,10 @@ from drlctl.runtime.host.logs import log_state
 from drlctl.runtime.keys.keyring import hold_allowed
 from drlctl.runtime.messages import Membership, MembershipQuery, Place
 from drlctl.runtime.messages.health import Condition
+from drlctl.runtime.transport.addresses import is_wildcard, parse_host, parse_port
 from drlctl.runtime.transport.frames import to_frames
 from drlctl.runtime.transport.ip_version import hosts_for_others
-from drlctl.runtime.transport.sockets import (
-    Context,
-    Dealer,
-    Poller,
-    Waker,
-    is_wildcard,
-    parse_host,
-    parse_port,
-)
+from drlctl.runtime.transport.sockets import Context, Dealer, Poller, Waker
 from drlctl.site.calls import CallAnswerer
 from drlctl.site.folder import describe_disk
 from drlctl.site.local_nodes import format_node_address

@@ -13,7 +13,7 @@ from drlctl.runtime.errors import InvalidConfig, PeerLost
 from drlctl.runtime.keys.identity import insert_key
 from drlctl.runtime.keys.keyring import Keyring
 from drlctl.runtime.storage.files import get_machine_dir
-from drlctl.runtime.transport.sockets import from_this_host
+from drlctl.runtime.transport.addresses import from_this_host
 from drlctl.site.folder import NODE_NAME, find_site_dir, is_occupied, is_served
 from drlctl.site.machine import Machine, read_machine
 from drlctl.site.members import has_members, read_members

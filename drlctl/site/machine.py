@@ -49,9 +49,10 @@ from drlctl.runtime.storage.files import (
     write_with_spare,
 )
 from drlctl.runtime.training.data.allowed import DATASET
+from drlctl.runtime.transport.addresses import format_tcp_address, is_local
 from drlctl.runtime.transport.frames import MAX_LIST_BYTES, from_frames, to_frames
 from drlctl.runtime.transport.ip_version import has_only_ipv6, hosts_for_others
-from drlctl.runtime.transport.sockets import Context, Dealer, Poller, format_tcp_address, is_local
+from drlctl.runtime.transport.sockets import Context, Dealer, Poller
 from drlctl.site.members import HOW_TO_INVITE
 from drlctl.site.tokens import Token, to_sign
 

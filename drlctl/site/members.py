@@ -39,8 +39,8 @@ from drlctl.runtime.storage.files import (
     write_json,
     write_with_spare,
 )
+from drlctl.runtime.transport.addresses import from_this_host, is_wildcard, parse_host
 from drlctl.runtime.transport.ip_version import hosts_for_others
-from drlctl.runtime.transport.sockets import from_this_host, is_wildcard, parse_host
 from drlctl.site.folder import describe_disk
 from drlctl.site.tokens import MAX_HOSTS, to_sign
 

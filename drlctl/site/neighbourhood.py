@@ -18,8 +18,8 @@ from drlctl.runtime.keys.keyring import Holder
 from drlctl.runtime.messages import Place, ServerPlace
 from drlctl.runtime.messages.site import Member, Neighbour
 from drlctl.runtime.node.lending_port import Sharing
+from drlctl.runtime.transport.addresses import format_tcp_address, is_local
 from drlctl.runtime.transport.ip_version import hosts_for_others
-from drlctl.runtime.transport.sockets import format_tcp_address, is_local
 from drlctl.site.machine import Machine, make_wildcard_address
 from drlctl.site.members import Members
 

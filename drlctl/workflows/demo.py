@@ -35,10 +35,10 @@ from drlctl.experiments.compare.local_nodes import LocalRunner
 from drlctl.experiments.compare.matchup import compare
 from drlctl.experiments.compare.policies import LEARNED
 from drlctl.experiments.compare.report.episodes import write_episodes
-from drlctl.experiments.compare.report.simulated import FIRST_SEED, choose_simulator
 from drlctl.experiments.compare.report.summarise import summarise
 from drlctl.experiments.compare.report.summary import Summary, select_heuristics
 from drlctl.experiments.compare.rivals import list_rivals
+from drlctl.experiments.compare.simulated_episodes import FIRST_SEED, choose_simulator
 from drlctl.experiments.compare.simulation import SimulatorRunner
 from drlctl.experiments.profiles.profiling import ensure_pair
 from drlctl.experiments.results.runs import RunFolder, create_run

@@ -15,7 +15,8 @@ from gymnasium.vector import VectorEnv
 from gymnasium.wrappers.vector import TransformReward
 
 from drlctl.envs.cost.action_set import build_action_set_costs
-from drlctl.envs.cost.model import build_cost_model, list_allowed_decisions
+from drlctl.envs.cost.building import build_cost_model
+from drlctl.envs.cost.decisions import list_allowed_decisions
 from drlctl.envs.cost.speeds import fit_to_speeds, read_reported_speeds
 from drlctl.envs.live.system import launch_live
 from drlctl.envs.make import AnyProfile, AnyScenario, load_shipped_profile, resolve

@@ -14,7 +14,8 @@ from drlctl.agents.tuning.held_out import HeldOut
 from drlctl.agents.tuning.rules import tune_queue_price
 from drlctl.agents.tuning.tau_rules import TauTuner
 from drlctl.agents.wrappers.replay import History, add_rows, copy_wrappers
-from drlctl.envs.cost.model import CostModel, build_cost_model
+from drlctl.envs.cost.building import build_cost_model
+from drlctl.envs.cost.model import CostModel
 from drlctl.envs.observation_batch import FloatArray
 from drlctl.envs.tasks import TEST_SEEDS, get_task
 from drlctl.envs.vector_env import OffloadVectorEnv

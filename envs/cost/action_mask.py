@@ -44,8 +44,9 @@ from functools import lru_cache
 import numpy as np
 from msgspec.structs import replace
 
-from drlctl.envs.cost.predictor import BoolArray, Predictor, Timeline
+from drlctl.envs.cost.predictor import Predictor
 from drlctl.envs.cost.throughput import Occupancy
+from drlctl.envs.cost.timeline import BoolArray, Timeline
 from drlctl.envs.observation_batch import FloatArray, RawState
 from drlctl.runtime.messages import Decision
 from drlctl.runtime.transport.codecs.compact import COMPACT

@@ -29,8 +29,9 @@ import msgspec
 import numpy as np
 from msgspec.structs import replace
 
+from drlctl.envs.cost.building import build_cost_model
 from drlctl.envs.cost.delay_price import price_delay
-from drlctl.envs.cost.model import CostModel, build_cost_model
+from drlctl.envs.cost.model import CostModel
 from drlctl.envs.cost.predictor import Predictor
 from drlctl.envs.objective import TERMS, price_terms
 from drlctl.envs.observation_batch import FloatArray, RawState

@@ -20,8 +20,8 @@ only degraded decisions suffice gets those with the least expected loss (insuran
 
 `drop_overloading` then removes the decisions that would let the queue grow until requests are shed.
 That is a rule of thumb, and no rule of the owner. It was developed on busy_site's row `3x`. The
-other constants are not tuned. `python -m benchmarks.serving.busy_site.simulated --degrade` shows
-their effect.
+other constants are not tuned. `python -m benchmarks.serving.sites busy-3x-degrade` shows their
+effect.
 """
 
 from __future__ import annotations

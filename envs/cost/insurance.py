@@ -43,7 +43,7 @@ _HOPELESS = 100.0
 
 
 class Latencies(NamedTuple):
-    """The rows of a Timeline (predictor.py) that insurance needs."""
+    """The rows of a Timeline (timeline.py) that insurance needs."""
 
     latency_s: FloatArray
     wait_s: FloatArray

@@ -15,6 +15,7 @@ import numpy as np
 import numpy.typing as npt
 from msgspec.structs import replace
 
+from drlctl.envs.cost.decisions import list_offered_decisions
 from drlctl.envs.cost.exit_paths import OFFERED_BYTES, OFFERED_S
 from drlctl.envs.cost.latency import (
     COLUMNS,
@@ -24,7 +25,7 @@ from drlctl.envs.cost.latency import (
     Inputs,
     build_file_terms,
 )
-from drlctl.envs.cost.model import CostModel, list_offered_decisions
+from drlctl.envs.cost.model import CostModel
 from drlctl.envs.observation_batch import OFFER_ROW, FloatArray, RawState
 from drlctl.runtime.artifacts.losses import Allowance, JudgedModel, estimate_agreement
 from drlctl.runtime.artifacts.manifest import Manifest, count_payload_bytes

@@ -19,8 +19,10 @@ from msgspec.structs import replace
 from numpy.typing import NDArray
 
 from drlctl.envs.cost.action_set import build_action_set_costs
-from drlctl.envs.cost.model import CostModel, build_cost_model
-from drlctl.envs.cost.predictor import BoolArray, Predictor
+from drlctl.envs.cost.building import build_cost_model
+from drlctl.envs.cost.model import CostModel
+from drlctl.envs.cost.predictor import Predictor
+from drlctl.envs.cost.timeline import BoolArray
 from drlctl.envs.observation_batch import RawState
 from drlctl.envs.scenario import Scenario
 from drlctl.runtime.messages import Decision, Observation

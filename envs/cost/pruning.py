@@ -16,8 +16,9 @@ from __future__ import annotations
 import numpy as np
 
 from drlctl.envs.cost.action_mask import ActionMask
-from drlctl.envs.cost.predictor import BoolArray, Predictor, Timeline
+from drlctl.envs.cost.predictor import Predictor
 from drlctl.envs.cost.throughput import Occupancy
+from drlctl.envs.cost.timeline import BoolArray, Timeline
 from drlctl.envs.observation_batch import FloatArray, RawState
 from drlctl.runtime.core.admission import USABLE_SLACK
 

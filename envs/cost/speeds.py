@@ -16,7 +16,8 @@ from typing import NamedTuple
 import numpy as np
 from msgspec.structs import replace
 
-from drlctl.envs.cost.model import CostModel, list_slowdowns
+from drlctl.envs.cost.building import list_slowdowns
+from drlctl.envs.cost.model import CostModel
 from drlctl.runtime.messages import TIERS, NodeTelemetry, Speed, Tier
 from drlctl.runtime.profiling.profile import Cores, Profile
 

@@ -34,9 +34,10 @@ from drlctl.envs.cost.fleet_price import (
 )
 from drlctl.envs.cost.latency import INPUT, INPUTS, MAX_COUNT, MAX_SECONDS
 from drlctl.envs.cost.model import CostModel, remove_tuning
-from drlctl.envs.cost.predictor import ROWS, BoolArray, Predictor, Timeline
+from drlctl.envs.cost.predictor import Predictor
 from drlctl.envs.cost.pruning import Pruning
 from drlctl.envs.cost.risk import estimate_miss_by_record
+from drlctl.envs.cost.timeline import ROWS, BoolArray, Timeline
 from drlctl.envs.features.field import BOUND, Field
 from drlctl.envs.features.job import JOB_FIELDS, TAU_FIELDS, JobEncoder
 from drlctl.envs.features.names import FeatureNames

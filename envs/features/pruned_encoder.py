@@ -12,8 +12,9 @@ import numpy as np
 
 from drlctl.envs.cost.action_mask import ActionMask
 from drlctl.envs.cost.model import CostModel
-from drlctl.envs.cost.predictor import BoolArray, Predictor, Timeline
+from drlctl.envs.cost.predictor import Predictor
 from drlctl.envs.cost.pruning import Pruning
+from drlctl.envs.cost.timeline import BoolArray, Timeline
 from drlctl.envs.features.encoder import Encoder
 from drlctl.envs.observation_batch import RawState
 

@@ -24,8 +24,9 @@ from collections.abc import Sequence
 import msgspec
 from msgspec.structs import replace
 
+from drlctl.envs.cost.building import build_cost_model
 from drlctl.envs.cost.comparison import RequestComparer
-from drlctl.envs.cost.model import build_cost_model, list_valid_decisions
+from drlctl.envs.cost.decisions import list_valid_decisions
 from drlctl.envs.cost.speeds import TierSpeed, fit_profile_to_speeds
 from drlctl.envs.scenario import Scenario
 from drlctl.envs.simulation.event_driven.system import EventSystem

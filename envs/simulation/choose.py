@@ -6,7 +6,7 @@
                    (envs/simulation/event_driven/batch.py), a hundred times slower
 
 Comparisons make a choice of their own, which also depends on the policies
-(experiments/compare/report/simulated.py).
+(experiments/compare/simulated_episodes.py).
 """
 
 from __future__ import annotations

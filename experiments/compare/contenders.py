@@ -19,7 +19,8 @@ from drlctl.agents.policy import Policy
 from drlctl.agents.rollout import EvaluatedPolicy
 from drlctl.agents.tuning.rules import TUNED
 from drlctl.envs.cost.action_set import build_action_set
-from drlctl.envs.cost.model import CostModel, build_cost_model
+from drlctl.envs.cost.building import build_cost_model
+from drlctl.envs.cost.model import CostModel
 from drlctl.envs.scenario import Scenario
 from drlctl.experiments.compare.comparison import Comparison, Contenders
 from drlctl.experiments.compare.policies import (
@@ -29,13 +30,13 @@ from drlctl.experiments.compare.policies import (
     make_tau_rules,
     strip_tau_rules,
 )
-from drlctl.experiments.compare.report.simulated import (
+from drlctl.experiments.compare.report.summary import CLAIRVOYANT
+from drlctl.experiments.compare.rivals import TUNED_RIVALS, Rivals
+from drlctl.experiments.compare.simulated_episodes import (
     Clairvoyant,
     choose_simulator,
     simulate,
 )
-from drlctl.experiments.compare.report.summary import CLAIRVOYANT
-from drlctl.experiments.compare.rivals import TUNED_RIVALS, Rivals
 from drlctl.runtime.console.output import note
 from drlctl.runtime.errors import InvalidDecision, InvalidInput
 from drlctl.runtime.host.progress import Progress, divide_progress, ignore_progress, scale_progress
@@ -66,7 +67,7 @@ def make_policies(
         name: make_trainings(name, targets, all_decisions, action_set)
         for name, targets in contenders.own.items()
     }
-    names = find_heuristics(comparison, [CLAIRVOYANT])
+    names = _find_heuristics(comparison, [CLAIRVOYANT])
     tuning = scale_progress(progress, 0.0, 0.7)
     heuristics = _make_heuristics(
         names, scenario, profile, all_decisions, action_set, progress=tuning
@@ -94,7 +95,12 @@ def make_policies(
     return policies
 
 
-def find_heuristics(comparison: Comparison, others: Sequence[str] = ()) -> set[str]:
+def check_names(comparison: Comparison, others: Sequence[str] = ()) -> None:
+    """Raise InvalidInput for a name that is neither of a policy nor among `others`."""
+    _find_heuristics(comparison, others)
+
+
+def _find_heuristics(comparison: Comparison, others: Sequence[str] = ()) -> set[str]:
     """The built-in and the user's own heuristics that take part, without their rules for tau.
 
     `others`: further valid names, which the result leaves out. Raises InvalidInput for an unknown

@@ -17,7 +17,8 @@ from drlctl.agents.learned.bundle import Bundle
 from drlctl.agents.learned.hardware import derive_hardware
 from drlctl.agents.policy import Policy
 from drlctl.agents.rollout import EvaluatedPolicy, OnDevice, WithTau
-from drlctl.envs.cost.model import CostModel, build_cost_model
+from drlctl.envs.cost.building import build_cost_model
+from drlctl.envs.cost.model import CostModel
 from drlctl.envs.cost.owner_rules import build_owner_rules
 from drlctl.envs.live.system import LiveSystem, launch_live
 from drlctl.envs.pairing import ProfiledScenario
@@ -28,8 +29,8 @@ from drlctl.envs.workload import compute_mean_rate_per_s
 from drlctl.experiments.compare.comparison import Comparison, RunTarget
 from drlctl.experiments.compare.contenders import (
     CHOICE_SEEDS,
+    check_names,
     choose_candidates,
-    find_heuristics,
     make_policies,
 )
 from drlctl.experiments.compare.evaluate import adapt_for_evaluation, override_evaluation
@@ -41,9 +42,9 @@ from drlctl.experiments.compare.policies import (
     choose_reference,
 )
 from drlctl.experiments.compare.report.gains import PRETRAINED
-from drlctl.experiments.compare.report.simulated import SPLIT, choose_simulator, simulate
 from drlctl.experiments.compare.report.summary import Summary
 from drlctl.experiments.compare.rivals import list_rivals
+from drlctl.experiments.compare.simulated_episodes import SPLIT, choose_simulator, simulate
 from drlctl.experiments.profiles.profiling import ensure_pair
 from drlctl.experiments.results.runs import RunFolder
 from drlctl.runtime.artifacts.manifest import load_manifest
@@ -100,7 +101,7 @@ class LocalRunner(NamedTuple):
         contenders = comparison.contenders
         profile.check_runs_live()
         progress("preparing the model", 0.0)
-        find_heuristics(comparison)  # only to raise for an unknown name
+        check_names(comparison)
         all_decisions = build_cost_model(profile, scenario)
         bundles = list(contenders.bundles.values())
         for bundle in bundles:

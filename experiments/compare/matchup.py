@@ -19,10 +19,10 @@ from drlctl.envs.system import System
 from drlctl.experiments.compare.evaluate import EpisodeFailure, evaluate
 from drlctl.experiments.compare.make_records import RecordSources, make_latency_forecast
 from drlctl.experiments.compare.report.episodes import write_episodes
-from drlctl.experiments.compare.report.simulated import SPLIT
 from drlctl.experiments.compare.report.summarise import summarise
 from drlctl.experiments.compare.report.summary import Summary, load_failures, load_summary
 from drlctl.experiments.compare.sim_to_live import compare_sim_to_live
+from drlctl.experiments.compare.simulated_episodes import SPLIT
 from drlctl.experiments.results.columns import tabulate_arms
 from drlctl.experiments.results.records import RecordWriter, read_records
 from drlctl.experiments.results.runs import RunFolder

@@ -20,10 +20,11 @@ from msgspec.structs import replace
 from drlctl.agents.heuristics.one_tier import make_one_tier
 from drlctl.agents.heuristics.queue_price import QueuePrice
 from drlctl.agents.heuristics.selection import Server, Static, is_plain, list_accurate_formats
-from drlctl.envs.cost.model import CostModel, build_cost_model
+from drlctl.envs.cost.building import build_cost_model
+from drlctl.envs.cost.model import CostModel
 from drlctl.envs.scenario import Scenario
 from drlctl.experiments.compare.report.gains import SMALL_MODEL, TIMEOUT_FALLBACK, score_rival
-from drlctl.experiments.compare.report.simulated import choose_simulator, simulate
+from drlctl.experiments.compare.simulated_episodes import choose_simulator, simulate
 from drlctl.runtime.errors import InvalidDecision
 from drlctl.runtime.host.progress import Progress, ignore_progress
 from drlctl.runtime.messages import Decision, Pin

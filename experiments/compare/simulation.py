@@ -14,12 +14,12 @@ from drlctl.agents.heuristics.pretrained import make_pretrained_policy
 from drlctl.agents.heuristics.queue_price import QueuePrice
 from drlctl.agents.learned.policy import BundlePolicy
 from drlctl.envs.cost.action_set import build_action_set_costs
-from drlctl.envs.cost.model import build_cost_model
+from drlctl.envs.cost.building import build_cost_model
 from drlctl.envs.scenario import Scenario
 from drlctl.experiments.compare.comparison import Comparison, Contenders, RunTarget
 from drlctl.experiments.compare.contenders import (
     check_bundles,
-    find_heuristics,
+    check_names,
     make_policies,
     name_bundles,
 )
@@ -32,15 +32,15 @@ from drlctl.experiments.compare.policies import (
 )
 from drlctl.experiments.compare.report.episodes import write_episodes
 from drlctl.experiments.compare.report.goals import check_goals
-from drlctl.experiments.compare.report.simulated import (
-    FIRST_SEED,
-    Simulated,
-    simulate,
-)
 from drlctl.experiments.compare.report.summarise import summarise
 from drlctl.experiments.compare.report.summary import CLAIRVOYANT, Summary
 from drlctl.experiments.compare.report.traces import collect_traces
 from drlctl.experiments.compare.rivals import list_rivals
+from drlctl.experiments.compare.simulated_episodes import (
+    FIRST_SEED,
+    Simulated,
+    simulate,
+)
 from drlctl.experiments.results.columns import join_episodes
 from drlctl.experiments.results.runs import RunFolder
 from drlctl.experiments.spread import Part, spread
@@ -142,7 +142,7 @@ def _plan(given: Comparison, progress: Progress) -> Comparison:
 
     comparison = comparison.change_contenders(names, contenders.reference)
     check_bundles(comparison)
-    find_heuristics(comparison, [CLAIRVOYANT])  # only to raise for an unknown name
+    check_names(comparison, [CLAIRVOYANT])
     in_results = [
         *(name for name in names if name.partition(", ")[0] != LEARNED),
         *name_bundles(comparison.contenders),

@@ -13,7 +13,8 @@ import numpy as np
 from msgspec.structs import replace
 
 from drlctl.envs.cost.action_set import build_action_set, list_always_included
-from drlctl.envs.cost.model import build_cost_model, list_allowed_decisions
+from drlctl.envs.cost.building import build_cost_model
+from drlctl.envs.cost.decisions import list_allowed_decisions
 from drlctl.envs.inputs import InputsConfig, VideoConfig
 from drlctl.envs.lossy import DEFAULT_CODECS, LossyConfig
 from drlctl.envs.objective import Objective

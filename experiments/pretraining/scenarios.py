@@ -22,7 +22,7 @@ import numpy as np
 from msgspec.structs import replace
 from scipy.optimize import linprog
 
-from drlctl.envs.cost.model import build_cost_model
+from drlctl.envs.cost.building import build_cost_model
 from drlctl.envs.cost.ranges import compute_median_rate
 from drlctl.envs.objective import Objective, price_miss
 from drlctl.envs.pairing import pair

@@ -20,7 +20,7 @@ from drlctl.runtime.keys.keyring import get_keys_dir
 from drlctl.runtime.messages import TIERS, Tier
 from drlctl.runtime.storage.files import get_cache_dir
 from drlctl.runtime.training.access import TrainingAccess
-from drlctl.runtime.transport.sockets import check_listen, is_local
+from drlctl.runtime.transport.addresses import check_listen, is_local
 
 
 class NodeConfig(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):

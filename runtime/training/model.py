@@ -40,8 +40,8 @@ from drlctl.runtime.errors import InvalidConfig, InvalidModel
 from drlctl.runtime.inference.own_inputs import is_channels_last
 from drlctl.runtime.media.images import ImageSpec, is_image
 from drlctl.runtime.messages import FitJob, ModelFacts, NetworkSpec
+from drlctl.runtime.models.added.given import HUB_FACTORY
 from drlctl.runtime.models.added.hub_architectures import read_architecture
-from drlctl.runtime.models.added.spec import HUB_FACTORY
 from drlctl.runtime.models.build import ensure_model
 from drlctl.runtime.models.datasets.sample import examples_of
 from drlctl.runtime.models.folders import TRAINED_NAME

@@ -41,6 +41,13 @@ from drlctl.runtime.errors import InvalidConfig
 from drlctl.runtime.keys.identity import OwnKey, derive_curve_key, insert_key, split_address
 from drlctl.runtime.keys.keyring import Holder, Keyring, get_keys_dir
 from drlctl.runtime.storage.files import hold_lock
+from drlctl.runtime.transport.addresses import (
+    check_listen,
+    check_port,
+    is_local,
+    parse_host,
+    parse_port,
+)
 from drlctl.runtime.transport.authentication import Gatekeeper, read_key, use_keys
 from drlctl.runtime.transport.codecs.payload import MAX_TENSOR_BYTES
 from drlctl.runtime.transport.codecs.raw import Frame
@@ -73,7 +80,6 @@ BACKLOG = 4096
 
 After a restart, all peers connect at once. The system may allow fewer.
 """
-MAX_PORT = 65535
 HANDSHAKE_MS = 20_000
 """A handshake with keys takes three round trips.
 
@@ -151,81 +157,6 @@ sending it.
 """
 _send_part: Callable[..., object] = zmq.backend.Socket.send
 """The compiled method, without the Python wrapper that only draft socket types need."""
-
-
-def check_listen(address: str, keys: str = "") -> None:
-    """Raise InvalidConfig for a port that does not exist.
-
-    Also for an address that other hosts can reach, without `keys`, the folder of a keyring.
-    """
-    _check_port(address)
-    if not keys and not is_local(address):
-        raise InvalidConfig(
-            f"other hosts can reach {address}, so connections need keys: listen on 127.0.0.1, or"
-            " use `drlctl join`"
-        )
-
-
-def is_local(address: str) -> bool:
-    """Whether an address stays on this host: ipc:// and inproc://, 127.0.0.0/8, ::1 and localhost.
-
-    Interface names and `*` count as reachable by others. An invalid address counts as local,
-    because it reaches nobody.
-    """
-    scheme, separator, _ = address.partition("://")
-    if not separator or scheme in {"ipc", "inproc"}:
-        return True
-    host = parse_host(address)
-    try:
-        return host == "localhost" or ipaddress.ip_address(host).is_loopback
-    except ValueError:
-        return False
-
-
-def parse_host(address: str) -> str:
-    """The HOST of `tcp://KEY@HOST:PORT` or `http://HOST:PORT`, without the brackets of IPv6."""
-    return split_address(address)[0].partition("://")[2].rpartition(":")[0].strip("[]")
-
-
-def parse_port(address: str) -> int:
-    """The PORT of `tcp://HOST:PORT`; 0 if the system chooses it, and for other addresses."""
-    port = address.rpartition(":")[2]
-    if address.startswith("tcp://") and port.isdecimal():
-        return int(port)
-    return 0
-
-
-def format_tcp_address(host: str, port: int, key: str = "") -> str:
-    """`tcp://KEY@HOST:PORT`, with the brackets that IPv6 needs."""
-    address = f"tcp://[{host}]:{port}" if ":" in host else f"tcp://{host}:{port}"
-    return insert_key(address, key) if key else address
-
-
-def is_wildcard(address: str) -> bool:
-    """Whether an address means all interfaces of the listening host.
-
-    Others cannot connect to such an address.
-    """
-    return parse_host(address) in {"0.0.0.0", "::", "*"}  # noqa: S104  # nothing is bound here
-
-
-def from_this_host(address: str) -> str:
-    """The address at which a process of the same host reaches one that listens on `address`."""
-    if not address.startswith("tcp://") or not is_wildcard(address):
-        return address
-    place, key = split_address(address)
-    loopback = (
-        f"tcp://{'[::1]' if ':' in parse_host(address) else '127.0.0.1'}:{place.rpartition(':')[2]}"
-    )
-    if key:
-        return insert_key(loopback, key)
-    return loopback
-
-
-def _check_port(address: str) -> None:
-    """Raise InvalidConfig for a TCP port above 65535, which libzmq accepts."""
-    if parse_port(address) > MAX_PORT:
-        raise InvalidConfig(f"a port is at most {MAX_PORT}, got {address}")
 
 
 _numbers = itertools.count()
@@ -860,7 +791,7 @@ def _has_listener(path: Path) -> bool:
 
 def _attach(sock: zmq.Socket[bytes], verb: str, address: str) -> None:
     try:
-        _check_port(address)
+        check_port(address)
         getattr(sock, verb)(address)
     except (zmq.ZMQError, InvalidConfig) as exc:
         if isinstance(exc, zmq.ZMQError) and exc.errno == errno.EADDRINUSE:

@@ -12,7 +12,7 @@ from drlctl.agents import own_policies
 from drlctl.agents.own_policies import import_policies
 from drlctl.agents.rollout import run_episode
 from drlctl.envs.cost.action_set import build_action_set_costs
-from drlctl.envs.cost.model import build_cost_model
+from drlctl.envs.cost.building import build_cost_model
 from drlctl.envs.make import resolve
 from drlctl.envs.simulation.event_driven.system import EventSystem
 from drlctl.runtime.errors import InvalidDecision, InvalidInput

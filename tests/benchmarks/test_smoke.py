@@ -78,6 +78,7 @@ ONLY_STARTED = (
     "shops",
     "site_changes",
     "text_batches",
+    "with_and_without",
 )
 """These need downloads, other makers' programs or root, and take minutes at any size."""
 OTHER_PROGRAMS = (

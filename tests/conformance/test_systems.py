@@ -10,7 +10,8 @@ from pathlib import Path
 
 import pytest
 
-from drlctl.envs.cost.model import CostModel, build_cost_model
+from drlctl.envs.cost.building import build_cost_model
+from drlctl.envs.cost.model import CostModel
 from drlctl.envs.live.system import LiveSystem
 from drlctl.envs.make import load_shipped_profile
 from drlctl.envs.objective import compute_cost

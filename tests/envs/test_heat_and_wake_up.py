@@ -7,7 +7,7 @@ from pathlib import Path
 import numpy as np
 import pytest
 
-from drlctl.envs.cost.model import build_cost_model
+from drlctl.envs.cost.building import build_cost_model
 from drlctl.envs.live.system import launch_live
 from drlctl.envs.make import load_shipped_profile
 from drlctl.envs.offload import OffloadEnv

@@ -9,7 +9,7 @@ from pathlib import Path
 import msgspec
 import pytest
 
-from drlctl.envs.cost.model import build_cost_model
+from drlctl.envs.cost.building import build_cost_model
 from drlctl.envs.make import load_shipped_profile, resolve
 from drlctl.envs.pairing import describe_stretch, pair, stretch_to_model
 from drlctl.envs.scenario import Scenario, Techniques, load_scenario

@@ -8,8 +8,8 @@ import numpy as np
 import pytest
 
 from drlctl.agents.rollout import PlayedEpisode
+from drlctl.envs.cost.building import build_cost_model
 from drlctl.envs.cost.comparison import RequestComparer
-from drlctl.envs.cost.model import build_cost_model
 from drlctl.envs.live.system import launch_live
 from drlctl.envs.make import load_shipped_profile
 from drlctl.envs.objective import compute_cost

@@ -39,8 +39,8 @@ from drlctl.frontends.frigate.standby import StandbyModels
 from drlctl.runtime.artifacts.manifest import Manifest
 from drlctl.runtime.errors import InvalidConfig, InvalidInput, PeerLost, UnknownModel
 from drlctl.runtime.host.logs import log_state
+from drlctl.runtime.transport.addresses import is_local
 from drlctl.runtime.transport.codecs.raw import Frame
-from drlctl.runtime.transport.sockets import is_local
 
 ASK_AGAIN_S = 5.0
 """Time after which the device is asked again for a model that it did not have."""

@@ -37,7 +37,7 @@ from drlctl.runtime.inference.predictions import is_prediction
 from drlctl.runtime.keys.identity import split_address
 from drlctl.runtime.node.config import NodeConfig
 from drlctl.runtime.node.release_record import ReleaseRecord, name_record
-from drlctl.runtime.transport.sockets import from_this_host
+from drlctl.runtime.transport.addresses import from_this_host
 from drlctl.site.folder import is_occupied
 from drlctl.site.local_nodes import list_machines
 from drlctl.site.machine import Machine

@@ -17,7 +17,7 @@ from drlctl.runtime.errors import InvalidConfig, InvalidInput, describe_unknown_
 from drlctl.runtime.messages import FitJob, Tier
 from drlctl.runtime.storage.files import get_machine_dir, write_atomically, write_json
 from drlctl.runtime.training.role_assignment import AssignedRole, assign_roles
-from drlctl.runtime.transport.sockets import format_tcp_address, from_this_host, parse_host
+from drlctl.runtime.transport.addresses import format_tcp_address, from_this_host, parse_host
 from drlctl.site.machine import ask_membership, read_machine
 from drlctl.site.members import MEMBERS_NAME, Members, has_members, read_members
 from drlctl.site.site_config import COPY_NAME, check_no_files

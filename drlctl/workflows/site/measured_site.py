@@ -43,7 +43,7 @@ from drlctl.agents.learned.hardware import derive_hardware
 from drlctl.agents.rollout import run_episode
 from drlctl.controller.recorder import MAX_RECORDED_DEVICES, Recorded, read_by_device
 from drlctl.envs.cost.action_set import hash_decisions
-from drlctl.envs.cost.model import list_allowed_decisions
+from drlctl.envs.cost.decisions import list_allowed_decisions
 from drlctl.envs.cost.speeds import TierSpeed, fit_to_speeds, read_reported_speeds
 from drlctl.envs.job_config import JobConfig
 from drlctl.envs.pairing import ProfiledScenario

@@ -21,13 +21,13 @@ from drlctl.agents.heuristics import ONE_SERVER
 from drlctl.agents.heuristics.queue_price import QueuePrice
 from drlctl.agents.learned.bundle import save_bundle
 from drlctl.agents.tuning.queue_factors import add_queue_factors
-from drlctl.envs.cost.model import build_cost_model
+from drlctl.envs.cost.building import build_cost_model
 from drlctl.envs.cost.owner_rules import build_owner_rules
 from drlctl.envs.pairing import ProfiledScenario
 from drlctl.envs.scenario import EvaluationConfig
 from drlctl.envs.simulation.event_driven.system import EventSystem
 from drlctl.experiments.compare.comparison import Comparison, Contenders, RunTarget, load_bundles
-from drlctl.experiments.compare.contenders import find_heuristics, make_policies
+from drlctl.experiments.compare.contenders import check_names, make_policies
 from drlctl.experiments.compare.evaluate import adapt_for_evaluation, override_evaluation
 from drlctl.experiments.compare.local_nodes import count_live_requests
 from drlctl.experiments.compare.matchup import Matchup, compare, make_record_sources, summarise_run
@@ -37,9 +37,9 @@ from drlctl.experiments.compare.policies import (
     choose_reference,
 )
 from drlctl.experiments.compare.report.conclusions import ENOUGH_SEEDS
-from drlctl.experiments.compare.report.simulated import SPLIT
 from drlctl.experiments.compare.report.summary import CLAIRVOYANT, Summary, select_heuristics
 from drlctl.experiments.compare.rivals import list_rivals
+from drlctl.experiments.compare.simulated_episodes import SPLIT
 from drlctl.experiments.compare.simulation import SimulatorRunner
 from drlctl.experiments.results.runs import RunFolder
 from drlctl.runtime.errors import InvalidInput
@@ -194,7 +194,7 @@ def plan_comparison(
     fitted = site.fit_bundle(next(iter(given.bundles.values()), site.policy.bundle))
     save_bundle(fitted, site.scratch / "bundle")
     contenders = Contenders(names, load_bundles([site.scratch / "bundle"]), subject=subject)
-    find_heuristics(Comparison(scenario, profile, contenders))  # only to raise for an unknown name
+    check_names(Comparison(scenario, profile, contenders))
     reference = choose_reference([*names, CLAIRVOYANT], given.reference, [subject])
 
     if "queue-price-tuned" in names:

@@ -22,9 +22,9 @@ from drlctl.agents.learned.policy import BundlePolicy
 from drlctl.agents.own_policies import find_heuristic, import_policies
 from drlctl.agents.policy import Policy
 from drlctl.controller.recorder import Recorded
-from drlctl.envs.cost.model import build_cost_model
+from drlctl.envs.cost.building import build_cost_model
 from drlctl.envs.scenario import Scenario
-from drlctl.experiments.compare.report.simulated import choose_simulator, simulate
+from drlctl.experiments.compare.simulated_episodes import choose_simulator, simulate
 from drlctl.runtime.config.factories import identify_code
 from drlctl.runtime.errors import DrlctlError
 from drlctl.runtime.host.progress import Progress, divide_progress

@@ -26,7 +26,7 @@ from drlctl.agents.tuning.goal_prices import fix_prices
 from drlctl.agents.tuning.held_out import HeldOut, is_clearly_less
 from drlctl.agents.tuning.rules import TUNED
 from drlctl.envs.cost.action_set import build_action_set_costs
-from drlctl.envs.cost.model import build_cost_model
+from drlctl.envs.cost.building import build_cost_model
 from drlctl.envs.scenario import Scenario
 from drlctl.envs.simulation.supported import list_event_driven_features
 from drlctl.runtime.console.output import note

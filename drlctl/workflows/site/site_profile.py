@@ -20,8 +20,8 @@ from msgspec.structs import replace
 
 from drlctl.agents.device.pretrained import restrict_to_profile
 from drlctl.controller.recorder import Recorded
+from drlctl.envs.cost.building import build_cost_model
 from drlctl.envs.cost.comparison import RequestComparer
-from drlctl.envs.cost.model import build_cost_model
 from drlctl.envs.cost.speeds import TierSpeed, fit_profile_to_speeds
 from drlctl.envs.scenario import Scenario
 from drlctl.envs.simulation.calibration import FEWEST_SAMPLES, fit_speeds_and_links

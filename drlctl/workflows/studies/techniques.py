@@ -20,7 +20,8 @@ from msgspec.structs import replace
 
 from drlctl.agents.device.fallback import NODE_ENTRY
 from drlctl.agents.heuristics.selection import Static
-from drlctl.envs.cost.model import build_cost_model, list_cascades
+from drlctl.envs.cost.building import build_cost_model
+from drlctl.envs.cost.decisions import list_cascades
 from drlctl.envs.live.system import launch_live
 from drlctl.envs.lossy import LossyConfig
 from drlctl.envs.scenario import Scenario
@@ -34,7 +35,7 @@ from drlctl.experiments.compare.evaluate import (
     run_turns,
 )
 from drlctl.experiments.compare.matchup import make_record_sources
-from drlctl.experiments.compare.report.simulated import SPLIT
+from drlctl.experiments.compare.simulated_episodes import SPLIT
 from drlctl.experiments.profiles.profiling import profile_live
 from drlctl.experiments.results.records import Record, RecordWriter
 from drlctl.experiments.results.runs import RunFolder, create_run

@@ -18,8 +18,9 @@ from collections.abc import Sequence
 import numpy as np
 from msgspec.structs import asdict
 
+from drlctl.envs.cost.building import build_cost_model
 from drlctl.envs.cost.exit_paths import find_correct_predictions, find_escalations
-from drlctl.envs.cost.model import CostModel, build_cost_model
+from drlctl.envs.cost.model import CostModel
 from drlctl.envs.cost.training_job import build_training_job
 from drlctl.envs.cost.video_profile import fit_to_video
 from drlctl.envs.scenario import Scenario

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Mapping
 
-from drlctl.envs.cost.model import build_cost_model
+from drlctl.envs.cost.building import build_cost_model
 from drlctl.envs.scenario import Scenario
 from drlctl.envs.simulation.event_driven.constants import SimulationConstants
 from drlctl.envs.simulation.event_driven.episode import EventEpisode

@@ -15,7 +15,7 @@ from drlctl.agents.device.device_policy import PolicyLoader, RunningPolicy
 from drlctl.agents.device.model_policy import ModelPolicy, pack_policy
 from drlctl.agents.device.pretrained import make_general_policy, pack_pretrained_bundle
 from drlctl.cli import app
-from drlctl.envs.cost.model import list_allowed_decisions
+from drlctl.envs.cost.decisions import list_allowed_decisions
 from drlctl.envs.make import resolve
 from drlctl.envs.scenario import load_scenario
 from drlctl.operate.joined_node import SiteConfigurator

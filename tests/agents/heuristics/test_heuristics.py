@@ -13,7 +13,8 @@ from drlctl.agents.heuristics.bandwidth_threshold import BandwidthThreshold
 from drlctl.agents.heuristics.receding_horizon import NUM_LATER, RecedingHorizon
 from drlctl.agents.own_policies import find_factory
 from drlctl.agents.policy import Policy
-from drlctl.envs.cost.model import CostModel, build_cost_model
+from drlctl.envs.cost.building import build_cost_model
+from drlctl.envs.cost.model import CostModel
 from drlctl.envs.cost.predictor import Predictor
 from drlctl.envs.cost.pruning import Pruning
 from drlctl.envs.observation_batch import RawState

@@ -6,7 +6,7 @@ import numpy as np
 from msgspec.structs import replace
 
 from drlctl.agents.heuristics.pretrained import make_pretrained_policy
-from drlctl.envs.cost.model import build_cost_model
+from drlctl.envs.cost.building import build_cost_model
 from drlctl.runtime.messages import Decision
 from tests.support.envs.job_views import VIEW
 from tests.support.envs.profiles import make_fixed_scenario, make_observation, make_profile

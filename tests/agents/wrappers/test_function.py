@@ -17,7 +17,7 @@ from drlctl.envs.make import resolve
 from drlctl.envs.offload import OffloadEnv
 from drlctl.envs.scenario import override_settings
 from drlctl.envs.simulation.event_driven.system import EventSystem
-from drlctl.experiments.compare.report.simulated import FIRST_SEED, SPLIT
+from drlctl.experiments.compare.simulated_episodes import FIRST_SEED, SPLIT
 from drlctl.runtime.errors import InvalidDecision, InvalidInput
 
 pytestmark = pytest.mark.slow

@@ -13,8 +13,9 @@ from drlctl.runtime.core.peers.neighbours import MAX_NEIGHBOURS, list_nearest
 from drlctl.runtime.keys.keyring import Holder
 from drlctl.runtime.messages import Message, Ping, Place, Submit
 from drlctl.runtime.node.lending_port import LendingPort, Sharing
+from drlctl.runtime.transport.addresses import parse_port
 from drlctl.runtime.transport.frames import to_frames
-from drlctl.runtime.transport.sockets import Context, Poller, parse_port
+from drlctl.runtime.transport.sockets import Context, Poller
 from drlctl.site.follower import RunningMember, make_query
 from drlctl.site.machine import Machine, ensure_own_key, read_machine
 from drlctl.site.members import SHA256_DIGITS, edit_members

@@ -13,8 +13,9 @@ from drlctl.operate.local_site import find_free_port
 from drlctl.releases.publishing import publish
 from drlctl.runtime.artifacts.examples import load_examples
 from drlctl.runtime.errors import DrlctlError
+from drlctl.runtime.transport.addresses import from_this_host
 from drlctl.runtime.transport.session import Session
-from drlctl.runtime.transport.sockets import Context, from_this_host
+from drlctl.runtime.transport.sockets import Context
 from tests.support.live.processes import daemon, run_joined, until, use_home
 from tests.support.live.sites import NO_IMAGE_CODECS, invoke_cli
 

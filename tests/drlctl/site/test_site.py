@@ -14,8 +14,9 @@ from drlctl.client.client import Client
 from drlctl.operate.founding import issue_token
 from drlctl.runtime.errors import DrlctlError, PeerLost
 from drlctl.runtime.keys.identity import OwnKey, generate_seed
+from drlctl.runtime.transport.addresses import parse_port
 from drlctl.runtime.transport.session import Session
-from drlctl.runtime.transport.sockets import Context, parse_port
+from drlctl.runtime.transport.sockets import Context
 from drlctl.site.machine import ensure_own_key, join
 from drlctl.site.members import read_members
 from drlctl.site.releases import ReleaseFolder

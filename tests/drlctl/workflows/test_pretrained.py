@@ -11,7 +11,7 @@ from msgspec.structs import replace
 
 from drlctl.agents.device.pretrained import pack_pretrained_bundle, restrict_to_profile
 from drlctl.agents.learned.bundle import Bundle, load_bundle, save_bundle
-from drlctl.envs.cost.model import build_cost_model
+from drlctl.envs.cost.building import build_cost_model
 from drlctl.envs.cost.speeds import TierSpeed, fit_to_speeds
 from drlctl.envs.scenario import load_scenario
 from drlctl.runtime.artifacts.manifest import load_manifest

@@ -16,7 +16,7 @@ from stable_baselines3.common.vec_env import VecFrameStack
 import drlctl
 from drlctl.agents.tuning.held_out import HeldOut
 from drlctl.agents.tuning.rules import tune_queue_price
-from drlctl.envs.cost.model import build_cost_model
+from drlctl.envs.cost.building import build_cost_model
 from drlctl.envs.features.encoder import STATE
 from drlctl.envs.features.job import JOB_FIELDS
 from drlctl.envs.scenario import SCENARIO_DIR, extend_tables

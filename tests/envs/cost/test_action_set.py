@@ -19,7 +19,9 @@ from drlctl.envs.cost.action_set import (
     sample_prices,
     sample_states,
 )
-from drlctl.envs.cost.model import CostModel, build_cost_model, list_valid_decisions
+from drlctl.envs.cost.building import build_cost_model
+from drlctl.envs.cost.decisions import list_valid_decisions
+from drlctl.envs.cost.model import CostModel
 from drlctl.envs.cost.predictor import Predictor
 from drlctl.envs.lossy import LossyConfig
 from drlctl.envs.make import list_shipped_profiles, load_shipped_profile, resolve

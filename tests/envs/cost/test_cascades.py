@@ -8,7 +8,8 @@ from __future__ import annotations
 import pytest
 from msgspec.structs import replace
 
-from drlctl.envs.cost.model import apply_escalation_rates, build_cost_model
+from drlctl.envs.cost.building import build_cost_model
+from drlctl.envs.cost.model import apply_escalation_rates
 from drlctl.envs.cost.predictor import Predictor
 from drlctl.envs.cost.speeds import TierSpeed, fit_profile_to_speeds, fit_to_speeds
 from drlctl.envs.lossy import LossyConfig

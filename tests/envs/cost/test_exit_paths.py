@@ -7,8 +7,10 @@ import numpy as np
 import pytest
 
 from drlctl.envs.cost.action_set import build_action_set, sample_states
+from drlctl.envs.cost.building import build_cost_model
+from drlctl.envs.cost.decisions import list_valid_decisions
 from drlctl.envs.cost.exit_paths import FACTS, find_correct_predictions, list_exit_paths
-from drlctl.envs.cost.model import CostModel, build_cost_model, list_valid_decisions
+from drlctl.envs.cost.model import CostModel
 from drlctl.envs.cost.predictor import Predictor
 from drlctl.envs.observation_batch import RawState
 from drlctl.envs.scenario import Scenario

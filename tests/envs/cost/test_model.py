@@ -6,8 +6,10 @@ import msgspec
 import pytest
 
 from drlctl.agents.heuristics import HEURISTICS
+from drlctl.envs.cost.building import build_cost_model
+from drlctl.envs.cost.decisions import list_valid_decisions
 from drlctl.envs.cost.exit_paths import FACTS
-from drlctl.envs.cost.model import CostModel, build_cost_model, list_valid_decisions
+from drlctl.envs.cost.model import CostModel
 from drlctl.envs.scenario import Scenario
 from drlctl.runtime.errors import InvalidDecision, InvalidProfile
 from drlctl.runtime.messages import Decision

@@ -7,7 +7,9 @@ import pytest
 from msgspec.structs import replace
 
 from drlctl.agents.heuristics import HEURISTICS
-from drlctl.envs.cost.model import CostModel, build_cost_model, list_allowed_decisions
+from drlctl.envs.cost.building import build_cost_model
+from drlctl.envs.cost.decisions import list_allowed_decisions
+from drlctl.envs.cost.model import CostModel
 from drlctl.envs.cost.offers import add_offered_actions
 from drlctl.envs.cost.predictor import Predictor
 from drlctl.envs.features.encoder import Encoder

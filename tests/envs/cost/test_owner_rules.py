@@ -16,7 +16,7 @@ from drlctl.agents.heuristics.queue_price import QueuePrice
 from drlctl.agents.heuristics.selection import Static
 from drlctl.agents.tuning.held_out import HeldOut
 from drlctl.envs.cost.action_set import build_action_set_costs, sample_states
-from drlctl.envs.cost.model import build_cost_model
+from drlctl.envs.cost.building import build_cost_model
 from drlctl.envs.cost.owner_rules import OwnerRules, build_owner_rules
 from drlctl.envs.cost.predictor import Predictor
 from drlctl.envs.make import load_shipped_profile, resolve
@@ -26,7 +26,7 @@ from drlctl.envs.simulation.event_driven.system import EventSystem
 from drlctl.envs.simulation.variation import draw_episode_scenario
 from drlctl.envs.vector_env import OffloadVectorEnv
 from drlctl.experiments.compare.evaluate import evaluate
-from drlctl.experiments.compare.report.simulated import simulate
+from drlctl.experiments.compare.simulated_episodes import simulate
 from drlctl.experiments.results.metrics import Figures, measure
 from drlctl.runtime.messages import Decision, Observation
 from drlctl.runtime.messages.common import LossLevel

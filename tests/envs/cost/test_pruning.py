@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 from msgspec.structs import replace
 
-from drlctl.envs.cost.model import build_cost_model
+from drlctl.envs.cost.building import build_cost_model
 from drlctl.envs.cost.predictor import Predictor
 from drlctl.envs.cost.pruning import Pruning
 from drlctl.envs.features.encoder import Encoder

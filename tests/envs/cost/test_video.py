@@ -11,7 +11,9 @@ from drlctl.agents.heuristics.queue_price import QueuePrice
 from drlctl.agents.learned.bundle import Provenance
 from drlctl.agents.learned.policy import BundlePolicy
 from drlctl.envs.cost.action_set import build_action_set_costs, sample_states
-from drlctl.envs.cost.model import CostModel, build_cost_model, list_allowed_decisions
+from drlctl.envs.cost.building import build_cost_model
+from drlctl.envs.cost.decisions import list_allowed_decisions
+from drlctl.envs.cost.model import CostModel
 from drlctl.envs.cost.offers import add_offered_actions, list_offered_codecs
 from drlctl.envs.cost.predictor import Predictor
 from drlctl.envs.features.encoder import Encoder

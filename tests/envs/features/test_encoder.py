@@ -12,7 +12,8 @@ from hypothesis import strategies as st
 
 from drlctl.agents.heuristics.queue_price import QueuePrice
 from drlctl.envs.cost.action_set import sample_states
-from drlctl.envs.cost.model import CostModel, build_cost_model, remove_tuning
+from drlctl.envs.cost.building import build_cost_model
+from drlctl.envs.cost.model import CostModel, remove_tuning
 from drlctl.envs.cost.predictor import Predictor
 from drlctl.envs.features.encoder import (
     BOUND,

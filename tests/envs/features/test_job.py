@@ -6,7 +6,8 @@ import msgspec
 import numpy as np
 import pytest
 
-from drlctl.envs.cost.model import build_cost_model, list_valid_decisions
+from drlctl.envs.cost.building import build_cost_model
+from drlctl.envs.cost.decisions import list_valid_decisions
 from drlctl.envs.cost.training_job import JobTraits
 from drlctl.envs.features.encoder import Encoder, list_state_fields
 from drlctl.envs.features.job import JOB_FIELDS, TAU_FIELDS

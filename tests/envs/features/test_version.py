@@ -6,7 +6,8 @@ import numpy as np
 import pytest
 from msgspec.structs import replace
 
-from drlctl.envs.cost.model import CostModel, build_cost_model
+from drlctl.envs.cost.building import build_cost_model
+from drlctl.envs.cost.model import CostModel
 from drlctl.envs.features.encoder import STATE, Encoder
 from drlctl.envs.features.names import NUMBERED
 from drlctl.envs.features.view import AllFeatures, make_view

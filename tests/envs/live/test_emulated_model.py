@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 from msgspec.structs import replace
 
-from drlctl.envs.cost.model import build_cost_model
+from drlctl.envs.cost.building import build_cost_model
 from drlctl.envs.live.emulated_model import ensure_emulated_models
 from drlctl.envs.make import resolve
 from drlctl.envs.scenario import load_scenario

@@ -6,7 +6,7 @@ import numpy as np
 import pytest
 from msgspec.structs import replace
 
-from drlctl.envs.cost.model import build_cost_model
+from drlctl.envs.cost.building import build_cost_model
 from drlctl.envs.simulation.variation import compute_background_job_s, draw_episode_scenario
 from drlctl.envs.workload import compute_mean_rate_per_s
 from drlctl.runtime.core.topology import LinkConfig

@@ -13,7 +13,7 @@ import psutil
 import pytest
 
 from drlctl.agents.rollout import EvaluatedPolicy, OnDevice
-from drlctl.envs.cost.model import build_cost_model
+from drlctl.envs.cost.building import build_cost_model
 from drlctl.envs.cost.predictor import Predictor
 from drlctl.envs.system import SystemStep
 from drlctl.envs.workload import draw_requests

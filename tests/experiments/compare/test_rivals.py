@@ -9,7 +9,7 @@ from msgspec.structs import replace
 
 from drlctl.agents.heuristics.selection import Static
 from drlctl.agents.rollout import run_episode
-from drlctl.envs.cost.model import build_cost_model
+from drlctl.envs.cost.building import build_cost_model
 from drlctl.envs.live.system import launch_live
 from drlctl.envs.make import resolve
 from drlctl.envs.pairing import ProfiledScenario
@@ -17,8 +17,8 @@ from drlctl.envs.scenario import load_scenario
 from drlctl.envs.simulation.event_driven.system import EventSystem
 from drlctl.envs.simulation.manifests import build_tier_manifests
 from drlctl.experiments.compare.comparison import Comparison, Contenders, RunTarget
-from drlctl.experiments.compare.report.simulated import simulate
 from drlctl.experiments.compare.rivals import Rivals, list_rivals
+from drlctl.experiments.compare.simulated_episodes import simulate
 from drlctl.experiments.compare.simulation import SimulatorRunner
 from drlctl.experiments.results.columns import Results
 from drlctl.runtime.errors import InvalidDecision

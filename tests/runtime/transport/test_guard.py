@@ -16,7 +16,8 @@ import pytest
 from drlctl.runtime.keys.identity import OwnKey, generate_seed
 from drlctl.runtime.keys.keyring import make_keys
 from drlctl.runtime.transport import guard, sockets
-from drlctl.runtime.transport.sockets import Context, Dealer, Poller, Router, parse_port
+from drlctl.runtime.transport.addresses import parse_port
+from drlctl.runtime.transport.sockets import Context, Dealer, Poller, Router
 from drlctl.runtime.transport.tcp import traffic
 from tests.support.live.keys import allow
 from tests.support.live.waiting import wait_until

@@ -8,7 +8,8 @@ import pytest
 
 from drlctl.runtime.errors import InvalidConfig
 from drlctl.runtime.node.config import NodeConfig
-from drlctl.runtime.transport.sockets import Context, check_listen
+from drlctl.runtime.transport.addresses import check_listen
+from drlctl.runtime.transport.sockets import Context
 
 
 @pytest.mark.parametrize(

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from drlctl.envs.cost.model import build_cost_model
+from drlctl.envs.cost.building import build_cost_model
 from drlctl.envs.cost.predictor import Predictor
 from drlctl.runtime.messages import Decision, Observation
 from tests.support.envs.profiles import make_fixed_scenario, make_profile

@@ -13,7 +13,8 @@ from drlctl.agents.device.pretrained import measure_reference, pack_pretrained_b
 from drlctl.agents.learned.bundle import TAU_PREFIX, Bundle, BundleManifest, Provenance
 from drlctl.agents.learned.network import NetworkShape
 from drlctl.envs.cost.action_set import hash_decisions
-from drlctl.envs.cost.model import CostModel, build_cost_model
+from drlctl.envs.cost.building import build_cost_model
+from drlctl.envs.cost.model import CostModel
 from drlctl.envs.features.encoder import CANDIDATE_FIELDS, list_feature_names, list_state_fields
 from drlctl.envs.features.job import TAU_FIELDS
 from drlctl.envs.scenario import Scenario, load_scenario

@@ -11,7 +11,7 @@ from msgspec.structs import replace
 
 from drlctl.agents.device.pretrained import measure_reference, restrict_to_profile
 from drlctl.controller.recorder import Recorded
-from drlctl.envs.cost.model import build_cost_model
+from drlctl.envs.cost.building import build_cost_model
 from drlctl.envs.cost.speeds import TierSpeed
 from drlctl.envs.scenario import load_scenario
 from drlctl.runtime.artifacts.losses import Evidence

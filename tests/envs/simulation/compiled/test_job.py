@@ -6,7 +6,7 @@ import msgspec
 import numpy as np
 import pytest
 
-from drlctl.envs.cost.model import list_valid_decisions
+from drlctl.envs.cost.decisions import list_valid_decisions
 from drlctl.envs.cost.training_job import TrainingJob, build_training_job
 from drlctl.envs.scenario import Scenario
 from drlctl.envs.simulation.compiled.simulator import VectorSim

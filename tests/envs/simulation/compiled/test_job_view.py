@@ -6,7 +6,8 @@ import numpy as np
 import pytest
 from gymnasium.utils.env_checker import check_env
 
-from drlctl.envs.cost.model import build_cost_model, list_valid_decisions
+from drlctl.envs.cost.building import build_cost_model
+from drlctl.envs.cost.decisions import list_valid_decisions
 from drlctl.envs.cost.training_job import TrainingJob
 from drlctl.envs.objective import TRAINING_TERM, compute_cost
 from drlctl.envs.observation_batch import JOB_ROW

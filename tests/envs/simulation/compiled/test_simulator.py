@@ -5,7 +5,7 @@ from __future__ import annotations
 import numpy as np
 import pytest
 
-from drlctl.envs.cost.model import list_valid_decisions
+from drlctl.envs.cost.decisions import list_valid_decisions
 from drlctl.envs.objective import compute_cost
 from drlctl.envs.simulation.compiled.simulator import VectorSim
 from drlctl.envs.simulation.event_driven.system import EventSystem

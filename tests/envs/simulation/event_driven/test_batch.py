@@ -6,7 +6,7 @@ import msgspec
 import numpy as np
 import pytest
 
-from drlctl.envs.cost.model import list_valid_decisions
+from drlctl.envs.cost.decisions import list_valid_decisions
 from drlctl.envs.job_config import make_decided_tau
 from drlctl.envs.objective import compute_cost
 from drlctl.envs.observation_batch import JOB_ROW

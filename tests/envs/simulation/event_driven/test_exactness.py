@@ -15,7 +15,7 @@ import numpy as np
 import pytest
 
 from drlctl.agents.heuristics.queue_price import QueuePrice
-from drlctl.envs.cost.model import list_allowed_decisions, list_valid_decisions
+from drlctl.envs.cost.decisions import list_allowed_decisions, list_valid_decisions
 from drlctl.envs.cost.training_job import TrainingJob
 from drlctl.envs.lossy import LossyConfig
 from drlctl.envs.make import resolve

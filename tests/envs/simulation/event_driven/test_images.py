@@ -9,7 +9,7 @@ import msgspec
 import numpy as np
 import pytest
 
-from drlctl.envs.cost.model import list_valid_decisions
+from drlctl.envs.cost.decisions import list_valid_decisions
 from drlctl.envs.scenario import NO_TECHNIQUES, Scenario
 from drlctl.envs.simulation.event_driven.system import EventSystem
 from drlctl.runtime.artifacts.examples import MAX_SAMPLE, Examples, save_examples

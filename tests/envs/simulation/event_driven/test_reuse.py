@@ -5,7 +5,7 @@ from __future__ import annotations
 import msgspec
 import pytest
 
-from drlctl.envs.cost.model import list_valid_decisions
+from drlctl.envs.cost.decisions import list_valid_decisions
 from drlctl.envs.inputs import InputsConfig
 from drlctl.envs.simulation.event_driven.system import EventSystem
 from drlctl.runtime.artifacts.examples import Examples

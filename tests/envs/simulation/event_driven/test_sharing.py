@@ -6,7 +6,7 @@ import msgspec
 import numpy as np
 import pytest
 
-from drlctl.envs.cost.model import build_cost_model
+from drlctl.envs.cost.building import build_cost_model
 from drlctl.envs.scenario import Scenario
 from drlctl.envs.simulation.event_driven.constants import SimulationConstants
 from drlctl.envs.simulation.event_driven.system import EventSystem

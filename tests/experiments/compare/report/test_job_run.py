@@ -13,7 +13,7 @@ from drlctl.agents.heuristics.tau_rules import DecreasingTau, ThresholdTau
 from drlctl.agents.learned.policy import BundlePolicy
 from drlctl.agents.rollout import EvaluatedPolicy, WithTau, run_episode
 from drlctl.envs.cost.action_set import build_action_set
-from drlctl.envs.cost.model import build_cost_model
+from drlctl.envs.cost.building import build_cost_model
 from drlctl.envs.cost.owner_rules import build_owner_rules
 from drlctl.envs.job_config import make_adaptive_tau, make_decided_tau, make_fixed_tau
 from drlctl.envs.objective import TRAINING_TERM, Objective
@@ -24,9 +24,9 @@ from drlctl.experiments.compare.evaluate import adapt_for_evaluation
 from drlctl.experiments.compare.make_records import RecordSources
 from drlctl.experiments.compare.matchup import Matchup, compare
 from drlctl.experiments.compare.report.report import make_policies_report
-from drlctl.experiments.compare.report.simulated import simulate
 from drlctl.experiments.compare.report.summary import Summary
 from drlctl.experiments.compare.report.tables import make_job_grid
+from drlctl.experiments.compare.simulated_episodes import simulate
 from drlctl.experiments.results.columns import name_term_column
 from drlctl.experiments.results.records import Record, read_records
 from drlctl.experiments.results.runs import create_run

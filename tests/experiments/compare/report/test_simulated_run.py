@@ -7,7 +7,7 @@ import pytest
 
 from drlctl.agents.heuristics import HEURISTICS
 from drlctl.envs.cost.action_set import build_action_set
-from drlctl.envs.cost.model import build_cost_model
+from drlctl.envs.cost.building import build_cost_model
 from drlctl.envs.cost.owner_rules import build_owner_rules
 from drlctl.envs.scenario import EvaluationConfig
 from drlctl.envs.simulation.event_driven.system import EventSystem

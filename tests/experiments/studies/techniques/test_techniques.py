@@ -7,7 +7,9 @@ import io
 import msgspec
 import pytest
 
-from drlctl.envs.cost.model import CostModel, build_cost_model, list_cascades
+from drlctl.envs.cost.building import build_cost_model
+from drlctl.envs.cost.decisions import list_cascades
+from drlctl.envs.cost.model import CostModel
 from drlctl.envs.simulation.supported import list_event_driven_features
 from drlctl.experiments.compare.evaluate import EpisodeFailure
 from drlctl.experiments.results.columns import tabulate_records

@@ -12,15 +12,15 @@ from drlctl.agents.heuristics import HEURISTICS
 from drlctl.agents.heuristics.greedy import Greedy
 from drlctl.agents.policy import NoDecision, Policy
 from drlctl.envs.cost.action_set import build_action_set_costs
-from drlctl.envs.cost.model import build_cost_model
+from drlctl.envs.cost.building import build_cost_model
 from drlctl.envs.make import resolve
 from drlctl.envs.observation_batch import RawState
 from drlctl.envs.pairing import ProfiledScenario
 from drlctl.experiments.compare.report.conclusions import list_caveats
 from drlctl.experiments.compare.report.report import make_policies_report
-from drlctl.experiments.compare.report.simulated import FIRST_SEED, Clairvoyant, simulate
 from drlctl.experiments.compare.report.summarise import summarise
 from drlctl.experiments.compare.report.tables import make_scenarios_grid
+from drlctl.experiments.compare.simulated_episodes import FIRST_SEED, Clairvoyant, simulate
 from drlctl.experiments.results.columns import Results, join_trainings
 from drlctl.experiments.results.metrics import compute_accuracy
 from drlctl.runtime.console.terminal import print_report
@@ -136,7 +136,7 @@ def test_the_bound_follows_its_plan_in_both_simulators(
     short: ProfiledScenario, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Also if the compiled one runs the episodes in several groups."""
-    monkeypatch.setattr("drlctl.experiments.compare.report.simulated.NUM_TOGETHER", 2)
+    monkeypatch.setattr("drlctl.experiments.compare.simulated_episodes.NUM_TOGETHER", 2)
     scenario = msgspec.structs.replace(short.scenario, queue_factors=(1.0, 0.3, 6.0))
     bound = Clairvoyant(scenario, short.profile, build_action_set_costs(*short).decisions, SEEDS)
     fast, slow = (
