@@ -14,7 +14,12 @@ from typing import TextIO
 
 from drlctl.monitoring.route_map import group_names, summarise_names
 from drlctl.operate.status import Silent, SystemStatus
-from drlctl.runtime.config.units import format_bandwidth, format_number, format_seconds
+from drlctl.runtime.config.units import (
+    format_bandwidth,
+    format_megabits,
+    format_number,
+    format_seconds,
+)
 from drlctl.runtime.console.report import Grid
 from drlctl.runtime.console.terminal import print_grid, print_lines
 from drlctl.runtime.keys.identity import split_address
@@ -88,7 +93,7 @@ def _tabulate_edges(routes: RouteMap) -> Grid:
     """Each edge as the devices see it, with its share of the requests that go to edges."""
     total = sum(edge.seen.num_sent for edge in routes.edges)
     return Grid(
-        header=("route", "state", "devices", "share", "speed", "cores", "backlog", "rate"),
+        header=("route", "state", "devices", "share", "speed", "cores", "backlog", "Mbit/s"),
         rows=tuple(_format_edge_row(edge, total) for edge in routes.edges),
     )
 
@@ -103,7 +108,7 @@ def _format_edge_row(edge: MappedEdge, total_sent: int) -> tuple[str, ...]:
         f"{edge.speed:.0%}" if edge.speed else "-",
         str(seen.cores or "-"),
         format_seconds(seen.backlog_s) if seen.cores else "-",
-        format_bandwidth(seen.rate_bytes_per_s) if seen.rate_bytes_per_s else "-",
+        format_megabits(seen.rate_bytes_per_s) if seen.rate_bytes_per_s else "-",
     )
 
 

@@ -65,7 +65,12 @@ def format_bytes(num_bytes: float) -> str:
 
 def format_bandwidth(bytes_per_s: float, digits: int = 2) -> str:
     """`0.85 Mbit/s` or `1000 Mbit/s`, with at least so many significant digits."""
-    return f"{format_number(bytes_per_s * 8 / 1e6, digits)} Mbit/s"
+    return f"{format_megabits(bytes_per_s, digits)} Mbit/s"
+
+
+def format_megabits(bytes_per_s: float, digits: int = 2) -> str:
+    """The number of `format_bandwidth`, for a column whose heading has the unit."""
+    return format_number(bytes_per_s * 8 / 1e6, digits)
 
 
 def format_number(value: float, digits: int = 3) -> str:
