@@ -5,7 +5,7 @@
 SIMULATED, with drlctl's real state machines and no settings. A request fails if it is late or lost,
 or if its prediction differs from the full model's. The fallbacks are tuned on the same links, but
 on other requests than they are judged on. A situation takes about 2 CPU-seconds.
-Situations below 200, and from 1000 to 9199, have been used. Judge a change on others.
+Situations below 200, and from 1000 to 11199, have been used. Judge a change on others.
 """
 
 from __future__ import annotations
