@@ -148,6 +148,7 @@ def test_the_most_silent_connection_is_closed_when_there_are_too_many(
         contextlib.closing(context.open_dealer(router.address)) as honest,
     ):
         first = asks(honest, router)
+        wait_until(lambda: router.guard.num_connections == 1, "the guard to know the connection")
         wait_until(
             lambda: (
                 asks(honest, router) == first
