@@ -28,11 +28,10 @@ from drlctl.agents.heuristics.tuned import TUNED_NAMES
 from drlctl.agents.learned.bundle import (
     Bundle,
     BundleFiles,
-    OutdatedBundle,
-    find_outdated,
     open_bundle,
     pack_bundle,
 )
+from drlctl.agents.learned.migrations import OutdatedBundle, find_outdated
 from drlctl.envs.cost.model import CostModel
 from drlctl.envs.cost.offers import add_offered_actions, list_offered_codecs
 from drlctl.runtime.artifacts.losses import Allowance

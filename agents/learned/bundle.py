@@ -31,7 +31,13 @@ from drlctl.envs.cost.action_set import hash_decisions
 from drlctl.envs.cost.model import CostModel
 from drlctl.envs.cost.training_job import JobTraits
 from drlctl.envs.features.encoder import list_feature_names
-from drlctl.envs.features.names import NAMED_SCHEMA, NUMBERED, PRUNED_SCHEMA, FeatureNames
+from drlctl.envs.features.names import (
+    NAMED_SCHEMA,
+    NUMBERED,
+    PRUNED_SCHEMA,
+    FeatureNames,
+    read_feature_number,
+)
 from drlctl.envs.job_config import JobConfig
 from drlctl.envs.scenario import Scenario
 from drlctl.runtime.artifacts.manifest import Manifest
@@ -47,8 +53,6 @@ from drlctl.runtime.storage.newer_data import (
 MANIFEST_NAME = "manifest.json"
 WEIGHTS_NAME = "weights.safetensors"
 BUNDLE_SCHEMA = 4
-FIRST_LASTING_SCHEMA = 4
-"""The schema of drlctl 0.3.0. From it on, every later version can read an `OutdatedBundle`."""
 VARIED = ", varied"
 """Suffix of the names of scores that were measured on episodes with varied links and loads."""
 TAU_PREFIX = "tau_"
@@ -117,17 +121,7 @@ class BundleManifest(msgspec.Struct, frozen=True, kw_only=True):
     @property
     def is_pruned(self) -> bool:
         """Whether the network for requests was trained with the action mask of drlctl 0.3.0."""
-        return _read_feature_number(self.feature_schema) == PRUNED_SCHEMA
-
-
-class OutdatedBundle(msgspec.Struct, frozen=True, kw_only=True):
-    """The part of a manifest that stays usable when a later drlctl cannot run its network."""
-
-    schema: int
-    feature_schema: str
-    cost_model: CostModel
-    provenance: Provenance
-    digest: str
+        return read_feature_number(self.feature_schema) == PRUNED_SCHEMA
 
 
 class BundleFiles(NamedTuple):
@@ -360,33 +354,6 @@ def open_bundle(files: BundleFiles, path: Path) -> Bundle:
     return Bundle(manifest=manifest, arrays=arrays, files=files)
 
 
-def find_outdated(files: BundleFiles) -> OutdatedBundle | None:
-    """The usable part of a bundle from an older drlctl; None for any other bundle.
-
-    It verifies no digest, so the files must be trusted, like those of a signed release.
-    """
-    try:
-        found = msgspec.json.decode(files.manifest, type=OutdatedBundle)
-    except msgspec.MsgspecError, ValueError, RecursionError:  # `open_bundle` explains the error
-        return None
-
-    number = _read_feature_number(found.feature_schema)
-    is_computed = found.provenance.features or found.feature_schema in NUMBERED
-    # Nobody has trained such a bundle, so it stands for the pretrained policy of the day.
-    is_first_pretrained = number == PRUNED_SCHEMA and not found.provenance.timesteps
-    has_older_format = FIRST_LASTING_SCHEMA <= found.schema < BUNDLE_SCHEMA
-    has_older_features = found.schema == BUNDLE_SCHEMA and (
-        is_first_pretrained or (0 < number < NAMED_SCHEMA and not is_computed)
-    )
-    return found if has_older_format or has_older_features else None
-
-
-def _read_feature_number(feature_schema: str) -> int:
-    """The number in a text like "6+job"; 0 if it has none."""
-    number = feature_schema.partition("+")[0][:9]
-    return int(number) if number.isdecimal() else 0
-
-
 def _read(path: Path, limit: int) -> bytes:
     """Read a regular file of at most `limit` bytes. Raises InvalidBundle."""
     try:
@@ -463,7 +430,7 @@ def _check_manifest(manifest: BundleManifest, written: dict[str, Any], path: Pat
 
 def _check_features(manifest: BundleManifest, where: Path) -> None:
     """Raise InvalidBundle unless this drlctl computes all features of the bundle."""
-    number = _read_feature_number(manifest.feature_schema)
+    number = read_feature_number(manifest.feature_schema)
     if number > NAMED_SCHEMA:
         raise InvalidBundle(describe_newer_file(where, f"features {number} against {NAMED_SCHEMA}"))
     names = manifest.provenance.features or NUMBERED.get(manifest.feature_schema)

@@ -18,7 +18,8 @@ from typing import NamedTuple
 from msgspec.structs import replace
 
 from drlctl.agents.device.model_policy import ModelPolicy
-from drlctl.agents.learned.bundle import find_outdated, load_bundle, read_bundle
+from drlctl.agents.learned.bundle import load_bundle, read_bundle
+from drlctl.agents.learned.migrations import find_outdated
 from drlctl.envs.scenario import Scenario, list_shipped_scenarios, load_scenario
 from drlctl.http_server.server import parse_host_port
 from drlctl.operate.init_record import (

@@ -2,7 +2,7 @@
 
     python -m drlctl.operate.node --config node.json
 
-`drlctl.runtime.node.process` has neither policies nor status pages; this module adds both. It
+`drlctl.runtime.node.main` has neither policies nor status pages; this module adds both. It
 imports neither torch nor gymnasium.
 """
 
@@ -21,7 +21,8 @@ from drlctl.runtime.core.policy import Fallback
 from drlctl.runtime.errors import DrlctlError
 from drlctl.runtime.host.logs import configure
 from drlctl.runtime.node.config import NodeConfig
-from drlctl.runtime.node.process import Frontend, read_config_option, run_node
+from drlctl.runtime.node.main import read_config_option, run_node
+from drlctl.runtime.node.process import Frontend
 from drlctl.runtime.node.workers.release_loader import Configurator
 
 if TYPE_CHECKING:

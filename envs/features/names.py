@@ -52,6 +52,12 @@ class FeatureNames(msgspec.Struct, frozen=True, kw_only=True):
         return Columns(state, _find_columns(own, others), len(available.state), len(others))
 
 
+def read_feature_number(feature_schema: str) -> int:
+    """The number in a text like "6+job"; 0 if it has none."""
+    number = feature_schema.partition("+")[0][:9]
+    return int(number) if number.isdecimal() else 0
+
+
 def _find_columns(names: Sequence[str], available: Sequence[str]) -> list[int]:
     return [available.index(name) for name in names]
 

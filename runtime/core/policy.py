@@ -18,12 +18,11 @@ import msgspec
 from msgspec.structs import replace
 
 from drlctl.runtime.artifacts.losses import (
-    CONFIDENT_EXITS,
-    DEFAULT_AGREEMENT,
     DEFAULT_ALLOWANCE,
     Allowance,
 )
 from drlctl.runtime.artifacts.manifest import Manifest
+from drlctl.runtime.core.migrations import migrate_allowance
 from drlctl.runtime.energy.model import ComputePower
 from drlctl.runtime.inference.calibration import EscalationRates
 from drlctl.runtime.messages import (
@@ -83,12 +82,6 @@ class RequestLimits(msgspec.Struct, frozen=True, omit_defaults=True):
 DEFAULT_LIMITS = RequestLimits()
 
 
-class _OldCascade(msgspec.Struct):
-    """The field that switches cascades on in the limits that version 0.3.0 has stored."""
-
-    cascade_below: float = 0.0
-
-
 def decode_limits(data: bytes, known: RequestLimits) -> RequestLimits:
     """The limits in a JSON document.
 
@@ -97,7 +90,7 @@ def decode_limits(data: bytes, known: RequestLimits) -> RequestLimits:
     """
     try:
         limits = msgspec.json.decode(data, type=RequestLimits)
-        has_old_cascade = msgspec.json.decode(data, type=_OldCascade).cascade_below > 0
+        allowance = migrate_allowance(limits.allowance, data)
     except msgspec.DecodeError, ValueError:
         return replace(
             known,
@@ -108,13 +101,6 @@ def decode_limits(data: bytes, known: RequestLimits) -> RequestLimits:
             filter_threshold=-1,
         )
 
-    if not has_old_cascade:
-        return limits
-    old = limits.allowance
-    targeted = (*old.techniques, CONFIDENT_EXITS) if old.confident_exits else old.techniques
-    allowance = Allowance(
-        degrades=bool(old.degrades), targeted=targeted, agreement=DEFAULT_AGREEMENT
-    )
     return replace(limits, allowance=allowance)
 
 

@@ -2,6 +2,6 @@
 
 import sys
 
-from drlctl.runtime.node.process import main
+from drlctl.runtime.node.main import main
 
 sys.exit(main())

@@ -1,11 +1,6 @@
-"""The process of one node: sockets and threads around a state machine.
+"""The event loop of one node: sockets and threads around a state machine.
 
-    python -m drlctl.runtime.node --config node.json
-
-Prints one JSON line when it is ready. Serves until SIGTERM or SIGINT, with `exit_with_parent` also
-until its parent ends.
-
-`run_node` builds a NodeLoop and runs it. One event loop serves ZeroMQ, HTTP and the state machine.
+main.py builds a NodeLoop and runs it. One event loop serves ZeroMQ, HTTP and the state machine.
 It calls `_step` when a socket is readable, a job has a result, an HTTP request is submitted, or a
 Tick is due. A step
 
@@ -23,65 +18,49 @@ traffic (`_do_chores`).
 
 from __future__ import annotations
 
-import argparse
 import asyncio
-import gc
-import itertools
 import math
 import os
-import secrets
 import sys
 import time
 from collections.abc import Callable
-from contextlib import AbstractContextManager, ExitStack, closing, suppress
-from functools import partial
+from contextlib import AbstractContextManager, ExitStack, closing
 from pathlib import Path
-from typing import Any, NamedTuple, Protocol
+from typing import Protocol
 
-import msgspec
 from msgspec.structs import replace
 
-from drlctl.runtime.config.factories import import_from_here
 from drlctl.runtime.core import events
-from drlctl.runtime.core.device.ledger import Ledger, load_ledger, save_ledger
+from drlctl.runtime.core.device.ledger import Ledger, load_ledger
 from drlctl.runtime.core.device.machine import DeviceMachine
 from drlctl.runtime.core.events import Event, Instruction
 from drlctl.runtime.core.permissions import Permissions
 from drlctl.runtime.core.policy import Fallback, PolicyStore
-from drlctl.runtime.errors import DrlctlError, InvalidImage, PeerLost, SystemFailure
 from drlctl.runtime.host.event_loop import Alarm, make_event_loop
-from drlctl.runtime.host.job_thread import JobThread
 from drlctl.runtime.host.limits import read_peak_memory_bytes
-from drlctl.runtime.host.logs import configure, log_state
-from drlctl.runtime.host.platforms import require_posix
-from drlctl.runtime.host.safe_text import make_printable_block
-from drlctl.runtime.host.signals import Terminated, stop_on_signals
-from drlctl.runtime.media.images import Frame
-from drlctl.runtime.messages import Cancel, Confirmation, Outcome, StatusReport, Submit
+from drlctl.runtime.host.logs import log_state
+from drlctl.runtime.host.signals import Terminated
+from drlctl.runtime.messages import Outcome, StatusReport
 from drlctl.runtime.messages.health import Condition
 from drlctl.runtime.node.addresses import AddressFollower, LoopCalls
 from drlctl.runtime.node.build import build_machine, configure_machine
-from drlctl.runtime.node.config import NodeConfig, load_node_config
+from drlctl.runtime.node.config import NodeConfig
 from drlctl.runtime.node.dependencies import build_dependencies
 from drlctl.runtime.node.emulation import EmulatedLinks
+from drlctl.runtime.node.engine_report import EngineReport, report_engines
+from drlctl.runtime.node.frontend_calls import FrontendCalls
+from drlctl.runtime.node.ledger_saver import LedgerSaver
 from drlctl.runtime.node.sockets import NodeSockets
-from drlctl.runtime.node.workers.channel import EngineStatus, Poll, StartSlots
+from drlctl.runtime.node.workers.channel import Poll, StartSlots
 from drlctl.runtime.node.workers.compute_worker import DelayLine
-from drlctl.runtime.node.workers.fork_server import FORK_SERVER
 from drlctl.runtime.node.workers.provision import Provision
 from drlctl.runtime.node.workers.release_loader import Configurator, ReleaseLoader
 from drlctl.runtime.node.workers.supervisor import WorkerSupervisor
 from drlctl.runtime.training.worker import TrainingWorker
-from drlctl.runtime.transport.codecs.payload import NO_PAYLOAD, Payload
 from drlctl.runtime.transport.sockets import Context, Descriptor, Endpoint, Waker
 
 MAX_ROUNDS = 16
 """Most messages that one step reads from each socket before HTTP gets its turn, and vice versa."""
-CROWDED_LAG_S = 5e-4
-"""An HTTP request that has waited this long for the event loop probably has others behind it.
-
-Any other starts its job at once, which saves an iteration of the loop.
-"""
 CHORES_PERIOD_S = 0.9
 """The shortest time between two rounds of the periodic chores."""
 CHORES_SLACK_S = 0.3
@@ -101,19 +80,10 @@ UNUSED_SPEEDS_PERIOD_S = 4.0
 
 Such a device has neither computed, measured nor loaded anything.
 """
-SAVE_PERIOD_S = 60.0
-"""The longest time between two saves of a device's ledger. A crash loses later changes."""
-SAVES_PER_PERIOD = 200
-"""The least number of saves of the ledger in each period of the device's goals."""
 GRACE_S = 4.0
 """Longest time from SIGTERM to the exit. Accepted requests are finished in it."""
 STOPPING_WAIT_S = 0.01
 """Longest wait for events while the node stops."""
-SWITCH_INTERVAL_S = 5e-4
-"""Longest time for which a Python thread keeps the interpreter while others wait.
-
-It is shorter than a stage takes.
-"""
 
 
 class HealthObserver(Protocol):
@@ -140,13 +110,6 @@ class Frontend(Protocol):
 
     def close(self) -> None:
         """Stop serving."""
-
-
-class _AwaitedReply(NamedTuple):
-    """A call of `NodeLoop.submit` in progress."""
-
-    take: Callable[[Outcome, Payload], Any]
-    result: asyncio.Future[Any]
 
 
 class NodeLoop:
@@ -180,25 +143,11 @@ class NodeLoop:
         self._num_stops = 0
         """Number of requests to stop. See `stop`."""
         self._next_chores_s = 0.0
-        self._next_save_s = 0.0
         self._num_requests = 0
         """Accepted requests until the last round of chores."""
         self._speeds_at_s = -math.inf
         self._has_worked = False
         """Whether a job has begun or ended since the speeds were read at `_speeds_at_s`."""
-        self._frontend_peer = secrets.token_bytes(16)
-        """The frontend's id among the peers.
-
-        Peers on a socket may choose their own ids, but cannot guess this one.
-        """
-        self._request_ids = itertools.count()
-        self._replies: dict[int, _AwaitedReply] = {}
-        """The frontend's requests in progress, by id."""
-        self._trials: dict[int, asyncio.Future[events.Inspected]] = {}
-        """The calls of `try_image` in progress.
-
-        Their ids are negative, unlike those of requests.
-        """
         self._num_held = 0
         """The requests whose jobs wait for the event Drained."""
         self._engines_at_s = -math.inf
@@ -224,16 +173,13 @@ class NodeLoop:
             stack.callback(self._workers.close)  # first, because the loader may wait for it
 
             dependencies = build_dependencies(config, provision, fallback, self._releases.first())
-            self._ledger = load_ledger(Path(config.ledger)) if config.ledger else Ledger()
-            """A device's accounts for its goals, and its audit results.
-
-            The state machine changes them, and this loop saves them.
-            """
+            ledger = load_ledger(Path(config.ledger)) if config.ledger else Ledger()
             self._dependencies = replace(
-                dependencies, ledger=self._ledger, measured_power=self._releases.power
+                dependencies, ledger=ledger, measured_power=self._releases.power
             )
             self.machine = build_machine(config, self._dependencies)
-            self._start_saver(stack)
+            self.frontend_calls = FrontendCalls(self.machine, self._workers, self._step)
+            self._saver = stack.enter_context(closing(LedgerSaver(ledger, config.ledger, wake)))
 
             self._permissions = Permissions(config.tier, context.keyring)
             silence_s = config.topology.silence_s
@@ -241,6 +187,7 @@ class NodeLoop:
             self._sockets = stack.enter_context(closing(sockets))
 
             self._start_computing()
+            self.engines = self._read_engines()
             trainer = TrainingWorker(wake, self._workers.busy.measure_total_s, config.training)
             self._trainer = stack.enter_context(closing(trainer))
             self._delays = stack.enter_context(closing(DelayLine(wake)))
@@ -287,14 +234,6 @@ class NodeLoop:
             config = replace(config, upstream="" if up is None else up.name.decode())
         configure_machine(self.machine, config, self._dependencies, self._releases.full_reference_s)
 
-    def _start_saver(self, stack: ExitStack) -> None:
-        """Start the thread that writes the ledger to the disk."""
-        save = partial(save_ledger, Path(self._config.ledger))
-        stack.callback(self._save_ledger, save)  # once more, after the thread has ended
-        self._saver = stack.enter_context(
-            closing(JobThread[dict[str, object], None]("ledger", save, self._waker.wake))
-        )
-
     def _connect(self) -> None:
         """Watch the waker and the parent, and connect to the peers and the controller."""
         self._sockets.poller.add(self._waker)
@@ -321,23 +260,6 @@ class NodeLoop:
         if self._num_stops or isinstance(error, Terminated | KeyboardInterrupt):
             self._releases.record.stop()
 
-    def list_providers(self) -> dict[str, tuple[str, ...]]:
-        """`model/variant` -> the execution providers that compute its loaded segments."""
-        return {
-            f"{name}/{variant}": used
-            for name, engine in self._in_use.items()
-            for variant, used in engine.providers.items()
-        }
-
-    @property
-    def _in_use(self) -> dict[str, EngineStatus]:
-        """The name of each model -> the status of the engine for its version in use."""
-        engines = self._workers.status.engines
-        return {
-            name: engines.get(hosted.key, EngineStatus())
-            for name, hosted in self.machine.node.models.in_use.items()
-        }
-
     def _read_condition(self) -> Condition:
         """The node's faults, and the number of the membership that it has applied."""
         if self._configurator is None:
@@ -346,28 +268,15 @@ class NodeLoop:
             condition = self._configurator.condition
         if fault := self._workers.describe_health():
             condition.faults["restarts"] = fault
-        if self._fallbacks:
-            condition.faults["provider"] = (
-                f"has fallen back: {'; '.join(self._fallbacks)}; see its log"
-            )
+        if fault := self.engines.fault:
+            condition.faults["provider"] = fault
         return condition
 
-    def _read_engines(self) -> None:
-        """Read the engines' providers and fallbacks.
-
-        Like the speeds, they rarely change without a job.
-        """
-        self._engines_at_s = self._speeds_at_s
-        self._providers = self.list_providers()
-        self._fallbacks = [
-            f"for {name}, {text}"
-            for name, engine in self._in_use.items()
-            if (text := engine.fallback)
-        ]
-        unknown = self._config.backend.urls.keys() - {"", *self._in_use}
-        self._fallbacks += [
-            f"--backend names {name}, which is no model of the site" for name in unknown
-        ]
+    def _read_engines(self) -> EngineReport:
+        models = self.machine.node.models
+        return report_engines(
+            models.in_use, self._workers.status.engines, self._config.backend.urls
+        )
 
     def stop(self) -> None:
         """End `run` when the accepted requests are answered; the second call ends it at once.
@@ -384,7 +293,6 @@ class NodeLoop:
 
         From the call of `on_ready` on, requests are accepted.
         """
-        self._read_engines()
         self.machine.node.update_condition(self._read_condition(), time.perf_counter())
         with closing(make_event_loop()) if frontend is None else frontend.attach(self) as loop:
             if on_ready is not None:
@@ -407,95 +315,7 @@ class NodeLoop:
                     loop.run_until_complete(self._ended)
             finally:
                 self._ended.cancel()  # no further step, even after an interrupt
-                self._fail_pending_calls()
-
-    def _fail_pending_calls(self) -> None:
-        """Raise PeerLost in the calls of `submit` and `try_image` that still wait."""
-        results = [reply.result for reply in self._replies.values()]
-        for reply in [*results, *self._trials.values()]:
-            if not reply.done():
-                reply.set_exception(PeerLost("the device has stopped"))
-
-    async def submit[T](
-        self,
-        submit: Submit,
-        payload: Payload,
-        take: Callable[[Outcome, Payload], T],
-        *,
-        began_at_s: float,
-        lag_s: float,
-    ) -> T:
-        """Hand a request to the state machine, from a task of the node's event loop.
-
-        Cancelling the task cancels the request.
-
-        Args:
-            submit: The request. It gets a new id.
-            payload: Its input.
-            take: Gets the outcome and the outputs at once, and must be quick. The task resumes
-                only after all other ready tasks, which on a saturated loop doubles the latency.
-            began_at_s: The time from which its deadline counts.
-            lag_s: How long it has waited for the event loop since then.
-
-        Returns:
-            The result of `take`, whose errors it raises too.
-
-        Raises:
-            PeerLost: The node has ended first.
-        """
-        if self._ended.done():
-            raise PeerLost("the device has stopped")
-        request_id = next(self._request_ids)
-        reply: asyncio.Future[T] = self._loop.create_future()
-        self._replies[request_id] = _AwaitedReply(take, reply)
-        try:
-            waited_s = time.perf_counter() - began_at_s
-            self._take_from_frontend(
-                replace(submit, request_id=request_id, waited_s=waited_s), payload, lag_s
-            )
-            return await reply
-        finally:
-            del self._replies[request_id]
-            if reply.cancelled():
-                self._take_from_frontend(Cancel(request_id=request_id), NO_PAYLOAD)
-
-    def shed(self, submit: Submit, lag_s: float) -> None:
-        """Tell the state machine of a request that the frontend has shed. It gets a new id."""
-        numbered = replace(submit, request_id=next(self._request_ids))
-        at_s = time.perf_counter()
-        self._step(events.Shed(peer=self._frontend_peer, submit=numbered, lag_s=lag_s, at_s=at_s))
-
-    def confirm(self, confirmation: Confirmation) -> None:
-        """Tell the state machine that a client of the frontend has received its response."""
-        self._take_from_frontend(confirmation, NO_PAYLOAD)
-
-    def make_room(self) -> bool:
-        """End a request of the frontend that has waited too long. Returns whether there was one."""
-        requests = self.machine.node.pipeline.requests
-        num_before = len(requests)
-        self._step(events.FrontendFull(peer=self._frontend_peer, at_s=time.perf_counter()))
-        return len(requests) < num_before
-
-    async def try_image(self, file: Payload, framing: tuple[int, Frame] | None) -> None:
-        """Let the worker process read an image's header, or with `framing` decode it.
-
-        Raises InvalidImage if that fails or crashes it, and SystemFailure if it cannot tell.
-        """
-        number = -1 - next(self._request_ids)
-        self._trials[number] = trial = self._loop.create_future()
-        side = 1 if framing else 0  # asking for a thumbnail makes the worker decode the image
-        self._workers.submit(
-            events.Inspect(request_id=number, payload=file, framing=framing, thumbnail_side=side)
-        )
-        try:
-            inspected = await trial
-            if inspected.error:
-                raise InvalidImage(inspected.error)
-            if inspected.is_skipped:
-                raise SystemFailure("the device cannot check the image; see `drlctl status`")
-        finally:
-            del self._trials[number]
-            self._workers.withdraw(number)
+                self.frontend_calls.close()
 
     def throttle(self, bytes_per_s: int | None) -> None:
         """Set the bandwidth of the emulated uplink, from a task of the node's event loop.
@@ -508,28 +328,11 @@ class NodeLoop:
             self._delays.flush()
             self._waker.wake()
 
-    def _take_from_frontend(
-        self, message: Submit | Cancel | Confirmation, payload: Payload, lag_s: float | None = None
-    ) -> None:
-        event = events.Received(
-            source="down",
-            peer=self._frontend_peer,
-            message=message,
-            payload=payload,
-            num_bytes=0,
-            at_s=time.perf_counter(),
-            lag_s=lag_s,
-            may_wait=lag_s is not None and lag_s > CROWDED_LAG_S,
-        )
-        self._step(event)
-
     def _take_from_worker(self, event: Event) -> None:
         """Pass an event of the worker process to the state machine, or to `try_image`."""
         self._has_worked = True
         if isinstance(event, events.Inspected) and event.request_id < 0:
-            trial = self._trials.get(event.request_id)
-            if trial is not None and not trial.done():
-                trial.set_result(event)
+            self.frontend_calls.end_trial(event)
             return
 
         self._step(event)
@@ -602,7 +405,9 @@ class NodeLoop:
 
         if self._num_stops > 1 or at_s >= self._stop_at_s:
             return True
-        has_senders = bool(self._sockets.router.guard.num_connections or self._replies)
+        has_senders = bool(
+            self._sockets.router.guard.num_connections or self.frontend_calls.has_requests
+        )
         is_idle = self.machine.node.may_stop(at_s) or not has_senders
         return is_idle and self._delays.is_done
 
@@ -695,7 +500,8 @@ class NodeLoop:
         self._num_requests = num_requests
         self._next_chores_s = at_s + (BUSY_CHORES_PERIOD_S if is_busy else CHORES_PERIOD_S)
         if self._engines_at_s < self._speeds_at_s:
-            self._read_engines()
+            self._engines_at_s = self._speeds_at_s  # engines too rarely change without a job
+            self.engines = self._read_engines()
 
         # First, so that it confirms no membership that is yet to be followed.
         condition = self._read_condition()
@@ -706,7 +512,7 @@ class NodeLoop:
         tick = events.Tick(
             at_s=at_s,
             memory_bytes=read_peak_memory_bytes() + self._workers.status.memory_bytes,
-            providers=self._providers,
+            providers=self.engines.providers,
             traffic_bytes=self._sockets.count_traffic(unmetered_address),
             condition=condition,
         )
@@ -714,15 +520,7 @@ class NodeLoop:
 
         if self._health is not None and self._workers.can_start:
             self._health.beat()
-        if at_s >= self._next_save_s or self._ledger.has_news:
-            save_period_s = min(SAVE_PERIOD_S, node.limits.goals.period_s / SAVES_PER_PERIOD)
-            self._next_save_s = at_s + save_period_s
-            self._save_ledger(self._saver.submit)
-
-    def _save_ledger(self, save: Callable[[dict[str, object]], None]) -> None:
-        self._ledger.has_news = False
-        if self._config.ledger and self._ledger.is_needed:
-            save(msgspec.to_builtins(self._ledger))
+        self._saver.save_if_due(at_s, node.limits.goals.period_s)
 
     def publish_status(self) -> None:
         """Give the node's present status to its health observer.
@@ -795,8 +593,8 @@ class NodeLoop:
 
     def _send(self, send: events.Send) -> None:
         """Deliver a message to the frontend or a socket. A refusal becomes an Undelivered event."""
-        if send.peer == self._frontend_peer and isinstance(send.message, Outcome):
-            self._reply_to_frontend(send.message, send.payload)
+        if send.peer == self.frontend_calls.peer and isinstance(send.message, Outcome):
+            self.frontend_calls.reply(send.message, send.payload)
             is_sent = True
         else:
             is_sent = self._sockets.send(send)
@@ -807,84 +605,3 @@ class NodeLoop:
             self._handle(
                 events.Undelivered(target=send.target, request_id=send.request_id, at_s=at_s)
             )
-
-    def _reply_to_frontend(self, outcome: Outcome, outputs: Payload) -> None:
-        reply = self._replies.get(outcome.request_id)
-        if reply is None or reply.result.done():
-            return
-        try:
-            reply.result.set_result(reply.take(outcome, outputs))
-        except Exception as exc:  # noqa: BLE001  # `submit` raises it
-            reply.result.set_exception(exc)
-
-
-def run_node(
-    config: NodeConfig,
-    fallback: Fallback | None = None,
-    *,
-    health: HealthObserver | None = None,
-    frontend: Frontend | None = None,
-    policies: PolicyStore | None = None,
-    configurator: Configurator | None = None,
-) -> int:
-    """Run one node until it is stopped.
-
-    Returns the exit code of the process. The arguments are those of NodeLoop and its `run`.
-    """
-    require_posix()
-    FORK_SERVER.start()
-    if config.training.networks or config.training.strategies:
-        import_from_here(last=True)
-
-    with (
-        NodeLoop(
-            config,
-            fallback,
-            health=health,
-            policies=policies,
-            configurator=configurator,
-        ) as node,
-        stop_on_signals(node.stop),
-    ):
-        ready = {
-            "ready": True,
-            "name": config.name,
-            "tier": config.tier,
-            "address": node.address,
-            "http": frontend.address if frontend is not None else None,
-            "pid": os.getpid(),
-            "providers": node.list_providers(),
-        }
-        sys.setswitchinterval(SWITCH_INTERVAL_S)
-        gc.collect()
-
-        # Objects that exist now live until the end, and the garbage collector can skip them.
-        gc.freeze()
-        node.run(frontend, partial(_print_line, ready))
-
-    # After a training job, collecting the objects of torch would delay the exit by a second.
-    gc.freeze()
-    return 0
-
-
-def _print_line(value: object) -> None:
-    with suppress(OSError):  # it may go to a full disk
-        sys.stdout.write(msgspec.json.encode(value).decode() + "\n")
-        sys.stdout.flush()
-
-
-def read_config_option() -> NodeConfig:
-    """The configuration in the file that the command line names. Raises InvalidConfig."""
-    parser = argparse.ArgumentParser(description="Run one node.")
-    parser.add_argument("--config", type=Path, required=True, help="JSON file of a NodeConfig")
-    return load_node_config(parser.parse_args().config)
-
-
-def main() -> int:
-    """Run one node. Its fallback is device-only."""
-    configure()
-    try:
-        return run_node(read_config_option())
-    except DrlctlError as exc:
-        sys.stderr.write(f"error: {make_printable_block(str(exc))}\n")
-        return exc.exit_code

@@ -18,12 +18,13 @@ class LocalDevice:
 
     def __init__(self, node: NodeLoop) -> None:
         assert isinstance(node.machine, DeviceMachine), "only devices serve the API"
-        self.submit = node.submit
-        self.confirm = node.confirm
-        self.shed = node.shed
+        calls = node.frontend_calls
+        self.submit = calls.submit
+        self.confirm = calls.confirm
+        self.shed = calls.shed
         self.shedder = node.machine.shedder
-        self.make_room = node.make_room
-        self.try_image = node.try_image
+        self.make_room = calls.make_room
+        self.try_image = calls.try_image
         self.throttle = node.throttle
         self._node = node.machine.node
         self.count_refusal = node.machine.slo.count_frontend_refusal

@@ -51,7 +51,7 @@ def test_a_node_leaves_nothing_in_its_user_s_home_folder(tmp_path: Path) -> None
         for name, value in os.environ.items()
         if name not in {"ORT_DISABLE_TELEMETRY", "XDG_CACHE_HOME"}
     }
-    command = [sys.executable, "-c", "import drlctl.runtime.node.process, onnxruntime"]
+    command = [sys.executable, "-c", "import drlctl.runtime.node.main, onnxruntime"]
     subprocess.run(command, env=environment | {"HOME": str(tmp_path)}, check=True)
     assert list(tmp_path.rglob("*")) == []
 
