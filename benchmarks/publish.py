@@ -21,6 +21,8 @@ from pathlib import Path
 
 from benchmarks.tables import PUBLISHED, ROOT, RUNS, Provenance, is_present_code, read_table
 
+IMAGES = ROOT / "docs" / "images"
+
 
 def list_stale(published: Path, names: list[str]) -> dict[str, list[str]]:
     """Command -> those of its tables that other code has measured. Without `names`, all count.
@@ -43,7 +45,8 @@ def _is_current(origin: Provenance) -> bool:
 def measure(command: str, names: list[str], inputs: Path, published: Path) -> list[str]:
     """Run a command, and publish these tables of it. Returns the names of those that it lacks.
 
-    A name such as `ladder.student` stands for the command's table `ladder`.
+    A name such as `ladder.student` stands for the command's table `ladder`. A table's picture goes
+    into IMAGES.
     """
     folders = [str(inputs), str(Path(sys.executable).parent), *os.get_exec_path()]
     environment = os.environ | {"PATH": os.pathsep.join(folders), "PYTHONPATH": str(ROOT)}
@@ -56,6 +59,8 @@ def measure(command: str, names: list[str], inputs: Path, published: Path) -> li
     for name in names:
         if path := made.get(name.partition(".")[0]):
             shutil.copy(path, published / f"{name}.json")
+            if (picture := path.with_suffix(".png")).exists():
+                shutil.copy(picture, IMAGES / f"{name}.png")
         else:
             missing.append(name)
     return missing

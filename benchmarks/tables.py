@@ -104,6 +104,11 @@ class TableWriter:
         self._table = table
         self._path = path
 
+    @property
+    def picture_path(self) -> Path:
+        """Where a benchmark may save a picture, which is then published with the table."""
+        return self._path.with_suffix(".png")
+
     def add(self, *row: Cell) -> None:
         print(self._table.format_row(row), flush=True)
         self._table.rows.append([_spell_if_not_finite(cell) for cell in row])

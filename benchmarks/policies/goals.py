@@ -1,6 +1,6 @@
 """Benchmark of goals: 24 cameras on measured links that worsen. SIMULATED.
 
-    python -m benchmarks.policies.goals TRACES [--table CSV]
+    python -m benchmarks.policies.goals TRACES
 
 TRACES is a folder of trace files. Each camera plays whole traces: of the best third, then of the
 middle one, then of the worst. The goals are 99 % in time, within a fixed budget of traffic or
@@ -34,17 +34,14 @@ from drlctl.envs.scenario import load_scenario, override_settings
 from drlctl.envs.workload import compute_mean_rate_per_s
 from drlctl.experiments.pretraining.scenarios import read_uplinks
 from drlctl.runtime.messages.goals import Goals
-from drlctl.runtime.profiling.tables.assemble import build_table_profile
-from drlctl.runtime.profiling.tables.config import load_tables
 from drlctl.runtime.transport.link_rates import TraceRate
 
 NUM_REQUESTS, NUM_DRIVES, FIRST_SEED = 5400, 96, 70_000
 BUDGETS = {
     "congested": {"traffic_bytes": 1350, "energy_joules": 0.0494},
     "grocery": {"traffic_bytes": 7900, "energy_joules": 0.248},
-    "yolo": {"traffic_bytes": 13_700, "energy_joules": 0.312},
 }
-"""Per request: half of the traffic and 70 % of the energy that version 0.3.0 used without goals."""
+"""Per request: half of the traffic and 70 % of the energy that a camera uses without goals."""
 DETAILS = {
     "scenario": "",
     "budget": "",
@@ -57,32 +54,15 @@ DETAILS = {
     "say violated": "",
 }
 SUMMARISED = ("pretrained", "pretrained without prices", "tuned heuristic")
-OF_TABLE = (
-    "workload.rate_per_s=4",
-    "workload.burst_rate_per_s=10",
-    "workload.calm_s=6",
-    "workload.burst_s=2",
-    "workload.deadline_s=0.4",
-    "topology.uplink.emulated=true",
-    "topology.wan.emulated=true",
-    "topology.uplink.delay_s=0.02",
-    "topology.uplink.jitter_s=0.008",
-    "topology.wan.delay_s=0.015",
-)
 
 
-def load_scenarios(table: Path | None) -> dict[str, ProfiledScenario]:
-    """The two shipped models, and that of a table, with the heartbeats of a site."""
-    profiled_scenarios = {
-        name: resolve(load_scenario(name, settings=["topology.telemetry_period_s=0.2"]), None)
-        for name in ("congested", "grocery")
+def load_scenarios() -> dict[str, ProfiledScenario]:
+    """The scenarios of the two shipped models, with the heartbeats of a site."""
+    settings = ["topology.telemetry_period_s=0.2"]
+    return {
+        name: ProfiledScenario(*resolve(load_scenario(name, settings=settings), None))
+        for name in BUDGETS
     }
-    if table is not None:
-        profile = build_table_profile(load_tables(table, ""))
-        profiled_scenarios[profile.model] = resolve(
-            load_scenario("local", settings=OF_TABLE).replace_model(profile.model), profile
-        )
-    return {name: ProfiledScenario(*profiled) for name, profiled in profiled_scenarios.items()}
 
 
 def write_drives(traces: list[dict[str, list[float]]], duration_s: float, path: Path) -> TraceRate:
@@ -191,21 +171,13 @@ def main() -> None:
         description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
     )
     parser.add_argument("traces", type=Path)
-    parser.add_argument(
-        "--table", type=Path, help="a further model, as for `drlctl profile --from`"
-    )
     given = parser.parse_args()
-    profiled_scenarios = load_scenarios(given.table)
-    if unknown := profiled_scenarios.keys() - BUDGETS.keys():
-        parser.error(
-            f"{min(unknown)} has no budgets; add them to BUDGETS in benchmarks/policies/goals.py"
-        )
 
     recorder = Recorder()
     details = recorder.start_table("goals-details", "SIMULATED cameras, by policy", DETAILS)
     summary = []
     with tempfile.TemporaryDirectory() as folder:
-        for name, (scenario, profile) in profiled_scenarios.items():
+        for name, (scenario, profile) in load_scenarios().items():
             rate = write_drives(
                 read_uplinks(given.traces),
                 NUM_REQUESTS / compute_mean_rate_per_s(scenario.workload),

@@ -2,9 +2,9 @@
 
     python -m benchmarks.policies.tasks [TASK...] [--algos ppo dqn a2c] [--seeds 5] [--ray ADDRESS]
 
-It prints a table of docs/evaluate/results.md, and writes OUT/curves.png. OUT/curves.json has the
-cost of every test episode. An algorithm has the same hyperparameters in all tasks. Its score is
-that of its last checkpoint, so the test episodes select nothing. Ray's workers need this
+It saves a table of docs/evaluate/results.md, with a picture of the learning curves. OUT/curves.json
+has the cost of every test episode. An algorithm has the same hyperparameters in all tasks. Its
+score is that of its last checkpoint, so the test episodes select nothing. Ray's workers need this
 repository.
 """
 
@@ -269,7 +269,7 @@ def main() -> None:
     for task_id, cells in rows.items():
         table.add(f"`{task_id.removeprefix('drlctl/')}`", *cells.values())
 
-    draw_curves(curves, baselines).savefig(given.out / "curves.png", dpi=110)
+    draw_curves(curves, baselines).savefig(table.picture_path, dpi=110)
 
 
 if __name__ == "__main__":

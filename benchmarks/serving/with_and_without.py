@@ -3,12 +3,13 @@
     python -m benchmarks.serving.with_and_without hf://microsoft/resnet-18 SAMPLES
 
 It runs `drlctl evaluate camera` on live nodes, with EMULATED speeds and links, and saves the first
-table of its report. That takes about 13 minutes. The picture is in the run's folder.
+table of its report with its picture. That takes about 13 minutes.
 """
 
 from __future__ import annotations
 
 import argparse
+import shutil
 import subprocess
 import sys
 from datetime import UTC, datetime
@@ -16,11 +17,12 @@ from pathlib import Path
 
 from benchmarks.tables import Recorder
 from drlctl.experiments.compare.report.gains import describe_policy
-from drlctl.experiments.compare.report.summary import Summary, load_summary
+from drlctl.experiments.compare.report.summary import load_summary
 
 
-def record(recorder: Recorder, summary: Summary) -> None:
-    """Save a row for each way of serving."""
+def record(recorder: Recorder, run: Path) -> None:
+    """Save a row for each way of serving, and the picture, from the folder of a run."""
+    summary = load_summary(run / "summary.json")
     table = recorder.start_table(
         "with-and-without",
         f"Percent of all requests in {len(summary.seeds)} episodes of"
@@ -36,6 +38,7 @@ def record(recorder: Recorder, summary: Summary) -> None:
         agreeing = row.correct_on_time_fraction
         on_time = 100 * row.on_time_fraction
         table.add(row.name, f"`{describe_policy(row)}`", on_time, agreeing and 100 * agreeing)
+    shutil.copy(run / "plots" / "with-and-without.png", table.picture_path)
 
 
 def main() -> None:
@@ -49,7 +52,7 @@ def main() -> None:
     name = f"with-and-without-{datetime.now(UTC):%Y%m%d-%H%M%S}"
     evaluate = ["evaluate", "camera", given.model, "--samples", given.samples, "--name", name]
     subprocess.run([sys.executable, "-m", "drlctl", *evaluate], check=True)
-    record(recorder, load_summary(Path("runs", name, "summary.json")))
+    record(recorder, Path("runs", name))
 
 
 if __name__ == "__main__":

@@ -16,7 +16,9 @@ from benchmarks.tables import Recorder
 
 recorder = Recorder()
 for name in ("speed", "unpublished"):
-    recorder.start_table(name, "Speed", {"ms": ".1f"}).add(float(Path(sys.argv[1]).read_text()))
+    table = recorder.start_table(name, "Speed", {"ms": ".1f"})
+    table.add(float(Path(sys.argv[1]).read_text()))
+    table.picture_path.write_bytes(b"picture")
 sys.exit(int(sys.argv[2]))
 """
 OLD = Provenance(command="", version="", commit="old", is_dirty=False, date="", host="")
@@ -46,9 +48,10 @@ def test_only_tables_of_the_present_code_are_skipped(
 @pytest.mark.slow
 @pytest.mark.parametrize(("exit_code", "time_ms"), [(0, 1.5), (1, 9.0)])
 def test_a_table_is_replaced_only_by_a_finished_run(
-    exit_code: int, time_ms: float, tmp_path: Path
+    exit_code: int, time_ms: float, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     inputs, published = tmp_path / "inputs", tmp_path / "results"
+    monkeypatch.setattr(publish, "IMAGES", tmp_path)
     inputs.mkdir()
     published.mkdir()
     (inputs / "TIME").write_text("1.5")
@@ -59,6 +62,9 @@ def test_a_table_is_replaced_only_by_a_finished_run(
 
     assert missing == (["speed.fast", "absent"] if exit_code else ["absent"])
     assert [path.name for path in published.iterdir()] == ["speed.fast.json"]
+    assert [path.name for path in tmp_path.glob("*.png")] == (
+        [] if exit_code else ["speed.fast.png"]
+    )
     table = read_table(published / "speed.fast.json")
     assert table.rows == [[time_ms]]
     assert table.provenance.command == ("" if exit_code else command)

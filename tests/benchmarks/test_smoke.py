@@ -227,7 +227,7 @@ def tiny_scenarios(run: Run) -> Callable[..., dict[str, ProfiledScenario]]:
     Path("traces.jsonl.gz").write_bytes(
         gzip.compress(json.dumps({"direction": "up", "t": [0, 1, 2], "mbps": [5, 1, 9]}).encode())
     )
-    return lambda _: {"tiny": ProfiledScenario(*resolve("tiny.toml", None))}
+    return lambda: {"tiny": ProfiledScenario(*resolve("tiny.toml", None))}
 
 
 def test_pretrained(run: Run) -> None:
@@ -253,7 +253,7 @@ def test_tasks(run: Run, monkeypatch: pytest.MonkeyPatch) -> None:
         "tasks drlctl/EarlyExit-v0 --seeds 1 --steps 256", NUM_ENVS=16, CHECKPOINT_SHARES=(0.0,)
     )
     assert "| untrained PPO | PPO | DQN | A2C |" in table
-    assert Path("runs/tasks/curves.png").exists()
+    assert list(Path("runs/benchmarks").glob("*/tasks.png"))
 
 
 def test_blocked_uplink(run: Run) -> None:
