@@ -45,8 +45,8 @@ def _is_current(origin: Provenance) -> bool:
 def measure(command: str, names: list[str], inputs: Path, published: Path) -> list[str]:
     """Run a command, and publish these tables of it. Returns the names of those that it lacks.
 
-    A name such as `ladder.student` stands for the command's table `ladder`. A table's picture goes
-    into IMAGES.
+    A name such as `fleets.fine-tuned` stands for the command's table `fleets`. A table's picture
+    goes into IMAGES.
     """
     folders = [str(inputs), str(Path(sys.executable).parent), *os.get_exec_path()]
     environment = os.environ | {"PATH": os.pathsep.join(folders), "PYTHONPATH": str(ROOT)}
