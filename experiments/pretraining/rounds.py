@@ -20,7 +20,7 @@ from drlctl.envs.features.encoder import CANDIDATE, STATE
 from drlctl.experiments.pretraining.lessons import Lesson, make_lesson
 from drlctl.experiments.pretraining.mixes import BUSY_SITE_MIX, HARD_MIX, USUAL_MIX, Mix
 from drlctl.experiments.pretraining.scenarios import SampledScenario, draw_scenarios
-from drlctl.experiments.pretraining.variations import draw_site, draw_variation
+from drlctl.experiments.pretraining.variations import draw_fleet, draw_site, draw_variation
 from drlctl.experiments.spread import Part, spread
 from drlctl.runtime.errors import InvalidInput
 from drlctl.runtime.host.progress import Progress, ignore_progress
@@ -28,7 +28,7 @@ from drlctl.runtime.profiling.profile import Profile
 from drlctl.runtime.storage.files import replace_atomically, write_atomically
 from drlctl.runtime.transport.link_rates import TraceRate
 
-NUM_ROUNDS = {"generated": 14, "busy-sites": 4, "sites": 3, "variations": 4}
+NUM_ROUNDS = {"generated": 14, "busy-sites": 3, "sites": 3, "variations": 4, "fleets": 2}
 """The rounds with each kind of scenario."""
 NUM_SCENARIOS = 300
 """The scenarios of a round."""
@@ -76,6 +76,7 @@ def collect_lessons(
         "busy-sites": partial(_generate_scenario, profiles, measured, [BUSY_SITE_MIX]),
         "sites": draw_site,
         "variations": draw_variation,
+        "fleets": draw_fleet,
     }
     parts = [
         Part(f"{kind}-{number + 1}", Round(draws[kind], _list_seeds(seed, number)))

@@ -18,7 +18,12 @@ from drlctl.envs.scenario import Scenario, load_scenario
 from drlctl.envs.workload import BackgroundConfig
 from drlctl.experiments.pretraining.mixes import DEGRADING, EXACT
 from drlctl.experiments.pretraining.networks import draw_log, make_ladder
-from drlctl.experiments.pretraining.scenarios import MAX_MISS, SOFT_SLO_SHARE, SampledScenario
+from drlctl.experiments.pretraining.scenarios import (
+    MAX_DEVICES,
+    MAX_MISS,
+    SOFT_SLO_SHARE,
+    SampledScenario,
+)
 from drlctl.runtime.transport.link_rates import CellularRate
 
 BASE_SCENARIOS = ("congested", "cellular", "grocery", "grocery-private")
@@ -26,7 +31,8 @@ CHANGED_SHARE = 0.5
 """Each of the numbers is changed in this share of the variations."""
 COSTLY_MISS_SHARE = 0.75
 SECOND_SERVER_SHARE, DEGRADING_SHARE = 0.6, 0.7
-NUM_REQUESTS = 160
+NUM_REQUESTS, NUM_FLEET_REQUESTS = 160, 40
+"""The requests of each device in an episode."""
 
 
 def draw_variation(seed: int) -> SampledScenario:
@@ -59,6 +65,19 @@ def draw_variation(seed: int) -> SampledScenario:
     if rng.random() < CHANGED_SHARE / 2:
         scenario = replace(scenario, background=BackgroundConfig())
     return SampledScenario(scenario, profile, decisions)
+
+
+def draw_fleet(seed: int) -> SampledScenario:
+    """A variation with many devices, which take the place of the background load."""
+    scenario, profile, decisions = draw_variation(seed)
+    num_devices = round(draw_log(np.random.default_rng([seed, 1]), 4, MAX_DEVICES))
+    fleet = replace(
+        scenario,
+        topology=replace(scenario.topology, num_devices=num_devices),
+        workload=replace(scenario.workload, num_requests=NUM_FLEET_REQUESTS),
+        background=BackgroundConfig(),
+    )
+    return SampledScenario(fleet, profile, decisions)
 
 
 def _change_machines(scenario: Scenario, cores: int, rate_factor: float) -> Scenario:
