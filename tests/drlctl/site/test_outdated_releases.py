@@ -45,7 +45,9 @@ def mark_as_trained(bundle: bundles.Bundle) -> bundles.Bundle:
 
 def upgrade(monkeypatch: pytest.MonkeyPatch) -> None:
     """Become a later version, whose format of bundles has changed."""
-    monkeypatch.setattr(bundles, "BUNDLE_SCHEMA", bundles.BUNDLE_SCHEMA + 1)
+    later = bundles.BUNDLE_SCHEMA + 1
+    monkeypatch.setattr(bundles, "BUNDLE_SCHEMA", later)
+    monkeypatch.setattr("drlctl.agents.learned.migrations.BUNDLE_SCHEMA", later)
 
 
 def replace_features(
