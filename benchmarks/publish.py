@@ -19,7 +19,7 @@ import subprocess
 import sys
 from pathlib import Path
 
-from benchmarks.tables import PUBLISHED, ROOT, RUNS, Provenance, is_present_code, read_table
+from benchmarks.tables import PUBLISHED, ROOT, RUNS, is_current, is_present_code, read_table
 
 IMAGES = ROOT / "docs" / "images"
 
@@ -32,14 +32,9 @@ def list_stale(published: Path, names: list[str]) -> dict[str, list[str]]:
     stale: dict[str, list[str]] = {}
     for name in names or [path.stem for path in published.glob("*.json")]:
         origin = read_table(published / f"{name}.json").provenance
-        if not _is_current(origin):
+        if not is_current(origin):
             stale.setdefault(origin.command, []).append(name)
     return {command: sorted(stale[command]) for command in sorted(stale)}
-
-
-def _is_current(origin: Provenance) -> bool:
-    is_exact = bool(origin.commit) and origin.is_dirty is False and not origin.is_transcribed
-    return is_exact and is_present_code(origin.commit)
 
 
 def measure(command: str, names: list[str], inputs: Path, published: Path) -> list[str]:

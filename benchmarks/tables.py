@@ -14,12 +14,13 @@ import sys
 from collections.abc import Iterable
 from datetime import UTC, datetime
 from pathlib import Path
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
 import msgspec
 
 import drlctl
 from drlctl.runtime.host.limits import describe_processor
+from drlctl.runtime.storage.files import write_atomically
 
 if TYPE_CHECKING:
     from drlctl.experiments.results.difference import Difference
@@ -139,6 +140,38 @@ class Recorder:
         self._folder.mkdir(parents=True, exist_ok=True)
         print(f"\nSaving to {path}\n{table.format_header()}", flush=True)
         return TableWriter(table, path)
+
+
+class _JournalFile(msgspec.Struct):
+    provenance: Provenance
+    results: dict[str, Any]
+
+
+class Journal:
+    """Keeps the results of a long run's parts in a file, so that a stopped run can go on.
+
+    `results` begins with those of an earlier run, if that had the same command and the same code.
+    """
+
+    def __init__(self, path: Path, provenance: Provenance) -> None:
+        self._path = path
+        self._provenance = provenance
+        self.results: dict[str, Any] = {}
+        if path.exists():
+            earlier = msgspec.json.decode(path.read_bytes(), type=_JournalFile)
+            if earlier.provenance.command == provenance.command and is_current(earlier.provenance):
+                self.results = earlier.results
+
+    def add(self, part: str, result: object) -> None:
+        self.results[part] = result
+        saved = _JournalFile(self._provenance, self.results)
+        write_atomically(self._path, msgspec.json.encode(saved))
+
+
+def is_current(origin: Provenance) -> bool:
+    """Whether the present code has made a measurement."""
+    is_exact = bool(origin.commit) and origin.is_dirty is False and not origin.is_transcribed
+    return is_exact and is_present_code(origin.commit)
 
 
 def is_present_code(commit: str) -> bool:

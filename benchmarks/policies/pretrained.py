@@ -5,8 +5,9 @@ The queue price is tuned for each scenario.
     python -m benchmarks.policies.pretrained [--traces FOLDER] [--scenarios 200]
         [--fine-tune 100000] [--ray ADDRESS]
 
-Tuning and comparison use different episodes. Ray's workers need this repository, and the traces
-at the same path.
+Tuning and comparison use different episodes. It takes one to two hours on two cores. OUT keeps the
+costs of each scenario, so a stopped run goes on if its command and the committed code are the same.
+Ray's workers need this repository, and the traces at the same path.
 """
 
 from __future__ import annotations
@@ -14,13 +15,13 @@ from __future__ import annotations
 import argparse
 import itertools
 import tempfile
-from collections.abc import Iterator, Sequence
+from collections.abc import Container, Iterator, Sequence
 from pathlib import Path
 from typing import NamedTuple
 
 import numpy as np
 
-from benchmarks.tables import Margin, Recorder, Share
+from benchmarks.tables import Journal, Margin, Recorder, Share
 from drlctl.agents.heuristics.overflow import OffloadUnlessFull
 from drlctl.agents.heuristics.pretrained import make_pretrained_policy
 from drlctl.agents.heuristics.queue_price import QueuePrice
@@ -62,11 +63,11 @@ class Judged(NamedTuple):
 
 
 def select_judged(
-    first_seed: int, measured: TraceRate | None
+    first_seed: int, measured: TraceRate | None, known: Container[str]
 ) -> Iterator[tuple[SampledScenario, int]]:
     """The scenarios in which the queue price costs less than missing half of the requests.
 
-    In the others, no policy could be much worse than it.
+    In the others, no policy could be much worse than it. Seeds in `known` need no new check.
     """
     profiles = list(map(load_shipped_profile, BASE_MODELS))
     last = None
@@ -74,13 +75,17 @@ def select_judged(
         drawn = next(draw_scenarios(profiles, seed, measured))
         if drawn == last:  # the seed before had no scenario of its own
             continue
-        scenario = drawn.scenario
         last = drawn
-        num_steps = SCREENED_STEPS_SLOW if list_event_driven_features(scenario) else SCREENED_STEPS
-        episodes = HeldOut(*drawn, max(2, num_steps // scenario.num_requests))
-        cost = episodes.evaluate_policy(QueuePrice(episodes.cost_model)).mean()
-        if 0 < cost < 0.5 * price_miss(scenario.objective, scenario.workload.deadline_s):
+        if str(seed) in known or _can_be_worse(drawn):
             yield drawn, seed
+
+
+def _can_be_worse(drawn: SampledScenario) -> bool:
+    scenario = drawn.scenario
+    num_steps = SCREENED_STEPS_SLOW if list_event_driven_features(scenario) else SCREENED_STEPS
+    episodes = HeldOut(*drawn, max(2, num_steps // scenario.num_requests))
+    cost = episodes.evaluate_policy(QueuePrice(episodes.cost_model)).mean()
+    return bool(0 < cost < 0.5 * price_miss(scenario.objective, scenario.workload.deadline_s))
 
 
 def compare(part: Part, progress: Progress) -> dict[str, float]:
@@ -165,17 +170,21 @@ def main() -> None:
     measured = (
         write_uplinks(given.traces, given.out.resolve() / "uplinks.jsonl") if given.traces else None
     )
-    parts = [
-        Part(f"scenario {seed}", Judged(drawn, seed, given.fine_tune))
-        for drawn, seed in itertools.islice(select_judged(given.seed, measured), given.scenarios)
+    journal = Journal(given.out / "costs.json", recorder.provenance)
+    selected = select_judged(given.seed, measured, journal.results)
+    judged = [
+        Judged(*each, given.fine_tune) for each in itertools.islice(selected, given.scenarios)
     ]
-    judged, results = [], []
+
+    parts = [Part(str(each.seed), each) for each in judged if str(each.seed) not in journal.results]
     for part, costs in spread(compare, parts, ray=given.ray):
         above = [round(100 * (cost / costs[TUNED] - 1), 1) for cost in costs.values()]
-        note(f"{part.name} ({describe(part.argument.drawn.scenario)}): {above[1:]}")
-        judged.append(part.argument)
-        results.append(costs)
-    record(recorder, judged, {name: np.array([each[name] for each in results]) for name in costs})
+        note(f"scenario {part.name} ({describe(part.argument.drawn.scenario)}): {above[1:]}")
+        journal.add(part.name, costs)
+
+    results = [journal.results[str(each.seed)] for each in judged]
+    by_policy = {name: np.array([each[name] for each in results]) for name in results[0]}
+    record(recorder, judged, by_policy)
 
 
 def record(recorder: Recorder, judged: Sequence[Judged], costs: dict[str, np.ndarray]) -> None:

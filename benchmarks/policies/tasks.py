@@ -2,16 +2,15 @@
 
     python -m benchmarks.policies.tasks [TASK...] [--algos ppo dqn a2c] [--seeds 5] [--ray ADDRESS]
 
-It saves a table of docs/evaluate/results.md, with a picture of the learning curves. OUT/curves.json
+It saves a table of docs/evaluate/results.md, with a picture of the learning curves. OUT/costs.json
 has the cost of every test episode. An algorithm has the same hyperparameters in all tasks. Its
-score is that of its last checkpoint, so the test episodes select nothing. Ray's workers need this
-repository.
+score is that of its last checkpoint, so the test episodes select nothing. A stopped run goes on
+if its command and the committed code are the same. Ray's workers need this repository.
 """
 
 from __future__ import annotations
 
 import argparse
-import json
 from collections import defaultdict
 from collections.abc import Callable
 from functools import partial
@@ -27,13 +26,12 @@ from stable_baselines3.common.callbacks import BaseCallback
 from stable_baselines3.common.vec_env import VecNormalize
 
 import drlctl
-from benchmarks.tables import Cell, Interval, Recorder
+from benchmarks.tables import Cell, Interval, Journal, Recorder
 from drlctl.envs.tasks import TASKS
 from drlctl.experiments.results.stats import estimate_saving
 from drlctl.experiments.spread import Part, spread
 from drlctl.runtime.console.output import ProgressLine
 from drlctl.runtime.host.progress import Progress
-from drlctl.runtime.host.software import SOFTWARE_VERSION
 from drlctl.workflows.tasks import TaskBaselines, score_baselines
 
 NEEDS_MEMORY = "drlctl/BlockedUplink-v0"
@@ -121,7 +119,7 @@ def train_agent(part: Part, progress: Progress) -> Curve:
     return checkpoints.curve
 
 
-def run_trainings(given: argparse.Namespace) -> dict[str, dict[str, list[Curve]]]:
+def run_trainings(given: argparse.Namespace, journal: Journal) -> dict[str, dict[str, list[Curve]]]:
     """Task -> algorithm -> the curve of each seed."""
     runs = [
         (task_id, algo, seed, given.steps)
@@ -130,18 +128,17 @@ def run_trainings(given: argparse.Namespace) -> dict[str, dict[str, list[Curve]]
         for seed in range(given.seeds)
     ]
     parts = [Part("{}, {}, seed {}".format(*run), run) for run in runs]
+    missing = [part for part in parts if part.name not in journal.results]
     with ProgressLine() as progress:
-        finished = {
-            part.argument: curve
-            for part, curve in spread(train_agent, parts, ray=given.ray, progress=progress)
-        }
+        for part, curve in spread(train_agent, missing, ray=given.ray, progress=progress):
+            journal.add(part.name, curve)
 
     curves: dict[str, dict[str, list[Curve]]] = {
         task_id: defaultdict(list) for task_id in given.tasks
     }
-    for run in runs:
-        task_id, algo, *_ = run
-        curves[task_id][algo].append(finished[run])
+    for part in parts:
+        task_id, algo, *_ = part.argument
+        curves[task_id][algo].append(journal.results[part.name])
     return curves
 
 
@@ -253,10 +250,7 @@ def main() -> None:
 
     recorder = Recorder()
     given.out.mkdir(parents=True, exist_ok=True)
-    curves = run_trainings(given)
-    (given.out / "curves.json").write_text(
-        json.dumps({"version": SOFTWARE_VERSION, "curves": curves})
-    )
+    curves = run_trainings(given, Journal(given.out / "costs.json", recorder.provenance))
     baselines = {task_id: score_baselines(task_id) for task_id in given.tasks}
     rows = {task_id: make_row(curves[task_id], baselines[task_id]) for task_id in given.tasks}
 

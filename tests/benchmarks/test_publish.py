@@ -7,7 +7,7 @@ import pytest
 from msgspec.structs import replace
 
 from benchmarks import publish
-from benchmarks.tables import Provenance, Table, read_table
+from benchmarks.tables import Journal, Provenance, Table, read_table
 
 BENCHMARK = """
 import sys
@@ -32,7 +32,7 @@ def write_table(folder: Path, name: str, **origin: object) -> None:
 def test_only_tables_of_the_present_code_are_skipped(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(publish, "is_present_code", lambda commit: commit == "new")
+    monkeypatch.setattr("benchmarks.tables.is_present_code", lambda commit: commit == "new")
     write_table(tmp_path, "current", command="a", commit="new")
     write_table(tmp_path, "dirty", command="b", commit="new", is_dirty=True)
     write_table(tmp_path, "copied", command="b", commit="new", is_transcribed=True)
@@ -43,6 +43,21 @@ def test_only_tables_of_the_present_code_are_skipped(
         ("b", ["copied", "dirty"]),
     ]
     assert publish.list_stale(tmp_path, ["current", "dirty"]) == {"b": ["dirty"]}
+
+
+def test_a_journal_gives_its_results_only_to_the_same_command_and_code(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("benchmarks.tables.is_present_code", lambda commit: commit == "new")
+    path, run = tmp_path / "costs.json", replace(OLD, command="a", commit="new")
+
+    Journal(path, run).add("first", {"cost": 1.5})
+    assert Journal(path, run).results == {"first": {"cost": 1.5}}
+    assert Journal(path, replace(run, command="b")).results == {}
+
+    for earlier in (replace(run, commit="old"), replace(run, is_dirty=True)):
+        Journal(path, earlier).add("first", {"cost": 1.5})
+        assert Journal(path, run).results == {}
 
 
 @pytest.mark.slow
