@@ -6,7 +6,8 @@ The shipped weights come from the defaults. Their bits depend on the processor, 
 the simulator and the action mask. A training that was stopped goes on when the command is repeated.
 
 In each of many random scenarios (rounds.py), teachers compete, which makes a lesson (lessons.py).
-The network learns from all lessons (distillation.py). The network for tau follows (tau.py).
+Several networks learn from all lessons (distillation.py), and are merged into one (ensemble.py).
+The network for tau follows (tau.py).
 """
 
 from __future__ import annotations
@@ -18,7 +19,8 @@ from drlctl.agents.heuristics.pretrained import WEIGHTS
 from drlctl.agents.learned.default_tau import TAU_FEATURES, TAU_WEIGHTS
 from drlctl.agents.learned.weight_files import save_weights
 from drlctl.envs.make import load_shipped_profile
-from drlctl.experiments.pretraining.distillation import FEATURES, distil
+from drlctl.experiments.pretraining.distillation import FEATURES
+from drlctl.experiments.pretraining.ensemble import train_network
 from drlctl.experiments.pretraining.rounds import collect_lessons
 from drlctl.experiments.pretraining.scenarios import BASE_MODELS, write_uplinks
 from drlctl.experiments.pretraining.tau import train_tau_network
@@ -76,7 +78,7 @@ def main() -> None:
         )
 
     with ProgressLine("training the networks"):
-        for_requests = distil(lessons, given.seed)
+        for_requests = train_network(lessons, given.seed)
         for_tau = train_tau_network(given.seed)
     save_weights(dict(for_requests.arrays), FEATURES, given.out / WEIGHTS.name)
     save_weights(for_tau.arrays(), TAU_FEATURES, given.out / TAU_WEIGHTS.name)

@@ -13,14 +13,15 @@ arXiv 1406.5979.
 
 from __future__ import annotations
 
-from typing import Any
+from collections.abc import Callable
+from typing import Any, NamedTuple
 
 import numpy as np
 import torch
 
 from drlctl.agents.learned.network import Float32, NetworkShape, Weights
 from drlctl.agents.training.configs import NetworkConfig
-from drlctl.agents.training.scoring import CandidateScorer, standardise
+from drlctl.agents.training.scoring import CandidateScorer, ObsTensors, standardise
 from drlctl.envs.features.encoder import CANDIDATE, STATE, USUAL_COST
 from drlctl.envs.features.names import FeatureNames
 from drlctl.experiments.pretraining.lessons import Lesson
@@ -97,15 +98,41 @@ def _compute_soft_minima(of_teachers: np.ndarray, is_chosen: np.ndarray) -> np.n
     return minima
 
 
+class Batch(NamedTuple):
+    """The observations of one update."""
+
+    seen: ObsTensors
+    """With noise on the state."""
+    rows: torch.Tensor
+    """Their indices among the observations of all lessons."""
+    trained_share: float
+    """The share of the updates that is done."""
+
+
 def distil(lessons: Lesson, seed: int, num_updates: int = NUM_UPDATES) -> Weights:
     """Train a new scorer on joined lessons, whose arrays have a first axis L."""
+    by_lesson = np.stack([compute_regrets(Lesson(*each)) for each in zip(*lessons, strict=True)])
+    regrets = torch.from_numpy(by_lesson).flatten(end_dim=1)
+
+    def compute_loss(scores: torch.Tensor, batch: Batch) -> torch.Tensor:
+        bonus = np.interp(batch.trained_share, [0, COOLING_SHARE], [FIRST_ENTROPY, LAST_ENTROPY])
+        return compute_expected_regret(scores, regrets[batch.rows], float(bonus))
+
+    return fit_scorer(lessons, compute_loss, seed, num_updates, WEIGHT_DECAY)
+
+
+def fit_scorer(
+    lessons: Lesson,
+    compute_loss: Callable[[torch.Tensor, Batch], torch.Tensor],
+    seed: int,
+    num_updates: int,
+    weight_decay: float,
+) -> Weights:
+    """Train a new scorer on the lessons' observations, to the least loss of its scores [N, K]."""
     torch.set_num_threads(1)
     torch.set_flush_denormal(True)  # the gradients of unlikely candidates are denormal, and slow
     torch.manual_seed(seed)
-    by_lesson = np.stack([compute_regrets(Lesson(*each)) for each in zip(*lessons, strict=True)])
-    state, candidates, mask, regrets = (
-        torch.from_numpy(each).flatten(end_dim=1) for each in (*lessons[:3], by_lesson)
-    )
+    state, candidates, mask = (torch.from_numpy(each).flatten(end_dim=1) for each in lessons[:3])
 
     scorer = _make_first_scorer()
     rows = torch.randint(len(state), (NUM_STANDARDISED,))
@@ -113,16 +140,15 @@ def distil(lessons: Lesson, seed: int, num_updates: int = NUM_UPDATES) -> Weight
     scorer.of_state.gain[[name in IGNORED for name in STATE]] = 0.0
     noise = STATE_NOISE * state.std(dim=0)
 
-    optimiser = _make_optimiser(scorer)
+    optimiser = _make_optimiser(scorer, weight_decay)
     schedule = torch.optim.lr_scheduler.OneCycleLR(
         optimiser, LEARNING_RATE, num_updates, pct_start=0.1
     )
     for update in range(num_updates):
         rows = torch.randint(len(state), (BATCH_SIZE,))
         noisy_state = state[rows] + noise * torch.randn(BATCH_SIZE, len(STATE))
-        scores = scorer({"state": noisy_state, "candidates": candidates[rows], "mask": mask[rows]})
-        bonus = np.interp(update / num_updates, [0, COOLING_SHARE], [FIRST_ENTROPY, LAST_ENTROPY])
-        loss = compute_expected_regret(scores, regrets[rows], float(bonus))
+        seen = {"state": noisy_state, "candidates": candidates[rows], "mask": mask[rows]}
+        loss = compute_loss(scorer(seen), Batch(seen, rows, update / num_updates))
 
         optimiser.zero_grad()
         loss.backward()  # type: ignore[no-untyped-call]  # torch does not type it
@@ -141,12 +167,12 @@ def _make_first_scorer() -> CandidateScorer:
     return scorer
 
 
-def _make_optimiser(scorer: CandidateScorer) -> torch.optim.Optimizer:
+def _make_optimiser(scorer: CandidateScorer, weight_decay: float) -> torch.optim.Optimizer:
     """Only the matrices decay, so that the usual prices stay free."""
     matrices = [each for each in scorer.parameters() if each.ndim > 1]
     biases = [each for each in scorer.parameters() if each.ndim == 1]
     groups: list[dict[str, Any]] = [
-        {"params": matrices, "weight_decay": WEIGHT_DECAY},
+        {"params": matrices, "weight_decay": weight_decay},
         {"params": biases},
     ]
     return torch.optim.AdamW(groups, weight_decay=0.0, fused=True)

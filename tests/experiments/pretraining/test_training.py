@@ -8,7 +8,7 @@ import numpy as np
 import pytest
 
 from drlctl.agents.heuristics.queue_price import QueuePrice
-from drlctl.agents.learned.network import ScoringNetwork
+from drlctl.agents.learned.network import ScoringNetwork, Weights, price_first_feature
 from drlctl.agents.tuning.held_out import HeldOut
 from drlctl.envs.cost.action_set import build_action_set_costs, sample_states
 from drlctl.envs.features.encoder import CANDIDATE, STATE, Encoder
@@ -16,11 +16,13 @@ from drlctl.envs.make import load_shipped_profile, resolve
 from drlctl.envs.scenario import load_scenario
 from drlctl.experiments.pretraining.distillation import (
     LEAST_SHARE,
+    SHAPE,
     SOFTNESS,
     UNTRIED_REGRET,
     compute_regrets,
     distil,
 )
+from drlctl.experiments.pretraining.ensemble import merge, train_network
 from drlctl.experiments.pretraining.lessons import Lesson, make_lesson
 from drlctl.experiments.pretraining.rounds import collect_lessons
 from drlctl.experiments.pretraining.scenarios import SampledScenario
@@ -73,6 +75,29 @@ def test_a_lucky_teacher_among_many_does_not_make_their_choice_the_best() -> Non
     assert of_popular > of_other == 0
 
 
+@pytest.mark.slow
+def test_a_merged_network_avoids_what_any_member_rules_out() -> None:
+    """Each member has a high price for one feature. Only the last candidate has neither."""
+    candidates = np.zeros((1, 8, 3, len(CANDIDATE)), np.float32)
+    candidates[..., 0, CANDIDATE["miss"]] = candidates[..., 1, CANDIDATE["error"]] = 1
+    candidates[..., 2, CANDIDATE["extra_cost"]] = candidates[..., 2, CANDIDATE["queue_regret"]] = 1
+    state, mask = np.zeros((1, 8, len(STATE)), np.float32), np.ones((1, 8, 3), bool)
+
+    def make_member(feature: str) -> Weights:
+        member = price_first_feature(SHAPE)
+        member.arrays["output_bias"][CANDIDATE[feature]] = np.log(20)
+        return member
+
+    def choose(weights: Weights) -> int:
+        logits = ScoringNetwork(*weights).compute_logits(state[0, 0], candidates[0, 0], mask[0, 0])
+        return int(logits.argmax())
+
+    members = [make_member("miss"), make_member("error")]
+    lessons = Lesson(state, candidates, mask, np.zeros(0), np.zeros(0))
+    assert list(map(choose, members)) == [1, 0]
+    assert choose(merge(members, lessons, seed=0, num_updates=60)) == 2
+
+
 @pytest.mark.long
 def test_one_lesson_teaches_a_network_to_beat_the_heuristic_in_its_scenario() -> None:
     settings = ["topology.uplink.rate.median_bytes_per_s=2500000", "objective.miss=50"]
@@ -92,11 +117,12 @@ def test_a_stopped_training_goes_on_to_the_same_weights(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("drlctl.experiments.pretraining.rounds.NUM_SCENARIOS", 2)
+    monkeypatch.setattr("drlctl.experiments.spread.count_usable_processors", lambda: 1)
     profiles = [load_shipped_profile("digits-cnn")]
 
     def train(seed: int = 0) -> dict[str, np.ndarray]:
         lessons = collect_lessons(profiles, effort=0.01, seed=seed, folder=tmp_path)
-        return dict(distil(lessons, seed, num_updates=30).arrays)
+        return dict(train_network(lessons, seed, num_updates=30).arrays)
 
     whole = train()
     (tmp_path / "sites-1.safetensors").unlink()

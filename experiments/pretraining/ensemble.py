@@ -1,0 +1,65 @@
+"""Trains several scorers on the same lessons, and then one that scores like their mean.
+
+Each scorer alone fails badly in a few scenarios, but in other ones than the rest. In their mean, a
+high price of any member rules a candidate out. So the mean leaves the heuristic only where all
+members would.
+
+Source: Hinton, Vinyals and Dean, "Distilling the knowledge in a neural network", arXiv 1503.02531.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+import torch
+
+from drlctl.agents.learned.network import Weights
+from drlctl.agents.training.scoring import CandidateScorer
+from drlctl.experiments.pretraining.distillation import NUM_UPDATES, Batch, distil, fit_scorer
+from drlctl.experiments.pretraining.lessons import Lesson
+from drlctl.experiments.spread import Part, spread
+from drlctl.runtime.host.progress import Progress
+
+NUM_MEMBERS = 4
+GAP_WEIGHT = 1.0
+"""The weight of the errors in all candidates' scores, beside the cross-entropy of the choice.
+
+With the choice alone, the scorer would not learn by how much the mean rules a candidate out.
+"""
+WEIGHT_DECAY = 0.01
+"""It is low, because the mean's scores have no noise that the scorer could learn."""
+
+
+def train_network(lessons: Lesson, seed: int, num_updates: int = NUM_UPDATES) -> Weights:
+    """The scorer for joined lessons. Its members are trained on all processors of this host."""
+    seeds = range(seed * NUM_MEMBERS, (seed + 1) * NUM_MEMBERS)
+    parts = [Part(f"member {each}", (lessons, each, num_updates)) for each in seeds]
+    members = {part.name: weights for part, weights in spread(train_member, parts)}
+    return merge([members[part.name] for part in parts], lessons, seed, num_updates)
+
+
+def train_member(part: Part, progress: Progress) -> Weights:
+    """Call `distil` with the part's arguments."""
+    return distil(*part.argument)
+
+
+def merge(members: Sequence[Weights], lessons: Lesson, seed: int, num_updates: int) -> Weights:
+    """Train a scorer to give the members' mean scores, in and near the lessons' observations."""
+    scorers = [
+        CandidateScorer(member.shape).requires_grad_(requires_grad=False) for member in members
+    ]
+    for scorer, member in zip(scorers, members, strict=True):
+        scorer.load(member.arrays)
+
+    def compute_loss(scores: torch.Tensor, batch: Batch) -> torch.Tensor:
+        targets = torch.stack([scorer(batch.seen) for scorer in scorers]).mean(dim=0)
+        errors = (_compress_gaps(scores) - _compress_gaps(targets))[batch.seen["mask"]]
+        of_choice = torch.nn.functional.cross_entropy(scores, targets.softmax(dim=1))
+        return of_choice + GAP_WEIGHT * errors.square().mean()
+
+    return fit_scorer(lessons, compute_loss, seed, num_updates, WEIGHT_DECAY)
+
+
+def _compress_gaps(scores: torch.Tensor) -> torch.Tensor:
+    """[N, K] each score's distance from the best one, on a scale that ends in a logarithm."""
+    return (scores.amax(dim=1, keepdim=True) - scores).log1p()
