@@ -1,8 +1,11 @@
 """Trains the scorer on the lessons of many scenarios, to the least expected regret.
 
-A candidate's regret is a soft minimum over the teachers who would choose it. Where all teachers do
-equally well, a lesson therefore demands nothing. The scorer begins as the untuned queue price, and
-is not told the scenario. So it learns to leave that heuristic where its observations call for it.
+A candidate's regret is that of the best teacher who would choose it. Where all teachers do equally
+well, a lesson therefore demands nothing. The scorer begins as the untuned queue price, and is not
+told the scenario. So it learns to leave that heuristic where its observations call for it.
+
+The best of many teachers is often just lucky, so that minimum favours popular candidates. Keep this
+bias: it holds the scorer near the heuristic, and a soft minimum fails badly in more scenarios.
 
 In shapes, L is the number of lessons, N that of their observations, K that of candidates, and C
 that of teachers.
@@ -49,11 +52,6 @@ LEAST_SHARE = 0.07
 
 Their difference in cost is divided by that sum. It is mostly chance if they hardly ever differ.
 """
-SOFTNESS, LEAST_TEMPERATURE = 0.5, 1e-4
-"""The temperature of the soft minimum is this share of the teachers' median regret.
-
-A plain minimum would favour popular candidates, because one of many teachers is usually lucky.
-"""
 UNTRIED_REGRET, MAX_REGRET = 0.1, 10.0
 """A candidate that no teacher chooses is this much worse than all others, plus its extra cost."""
 NUM_UPDATES, BATCH_SIZE, LEARNING_RATE, WEIGHT_DECAY = 7000, 1024, 8e-3, 0.1
@@ -79,23 +77,13 @@ def compute_regrets(lesson: Lesson) -> Float32:
     differing_shares = (choices != choices[:, [best]]).mean(axis=0)
     of_teachers = (losses - losses[best]) / (differing_shares + LEAST_SHARE)
     is_chosen = choices[:, None, :] == np.arange(lesson.mask.shape[1])[:, None]  # [N, K, C]
-    regrets = _compute_soft_minima(of_teachers, is_chosen)
+    regrets = np.where(is_chosen, of_teachers, np.inf).min(axis=2)
 
     is_tried = is_chosen.any(axis=2)
-    regrets -= regrets.min(axis=1, where=is_tried, initial=regrets.max(), keepdims=True)
     worst = regrets.max(axis=1, where=is_tried, initial=0.0, keepdims=True)
     extra_costs = lesson.candidates[:, :, CANDIDATE["extra_cost"]] / USUAL_COST
     regrets = np.where(is_tried, regrets, worst + UNTRIED_REGRET + extra_costs)
     return np.asarray(np.minimum(regrets, MAX_REGRET) * lesson.mask, np.float32)
-
-
-def _compute_soft_minima(of_teachers: np.ndarray, is_chosen: np.ndarray) -> np.ndarray:
-    """[N, K] for each candidate, a value between the least and the mean regret of its teachers."""
-    temperature = SOFTNESS * float(np.median(of_teachers)) + LEAST_TEMPERATURE
-    weights = np.exp(-of_teachers.astype(np.float64) / temperature)
-    means = (is_chosen @ weights) / np.maximum(is_chosen.sum(axis=2), 1)
-    minima: np.ndarray = -temperature * np.log(means + np.finfo(np.float64).tiny)
-    return minima
 
 
 class Batch(NamedTuple):

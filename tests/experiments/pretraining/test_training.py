@@ -17,7 +17,6 @@ from drlctl.envs.scenario import load_scenario
 from drlctl.experiments.pretraining.distillation import (
     LEAST_SHARE,
     SHAPE,
-    SOFTNESS,
     UNTRIED_REGRET,
     compute_regrets,
     distil,
@@ -44,7 +43,7 @@ def test_the_first_teacher_is_the_heuristic_and_all_keep_to_the_mask() -> None:
     assert (of_all != of_first).any()
 
 
-def test_a_candidate_has_a_soft_minimum_of_the_regrets_of_its_teachers() -> None:
+def test_a_candidate_has_the_regret_of_the_best_teacher_who_chooses_it() -> None:
     """The second and the third teacher choose alike, and nobody chooses the third candidate."""
     candidates = np.zeros((1, 4, len(CANDIDATE)), np.float32)
     candidates[0, 2, CANDIDATE["extra_cost"]] = 0.2
@@ -56,23 +55,8 @@ def test_a_candidate_has_a_soft_minimum_of_the_regrets_of_its_teachers() -> None
         costs=np.float32([3, 2, 8]),
     )
     of_first = 0.5 / (1 + LEAST_SHARE)  # it costs 50 % more, and differs in all its decisions
-    of_second = SOFTNESS * of_first * np.log(2)  # one of its two teachers has done badly
-    regret = of_first - of_second
-    expected = [regret, 0.0, regret + UNTRIED_REGRET + 0.4, 0.0]
-    assert compute_regrets(lesson)[0].tolist() == pytest.approx(expected, abs=1e-3)
-
-
-def test_a_lucky_teacher_among_many_does_not_make_their_choice_the_best() -> None:
-    """Nine teachers choose the first candidate, and one of them is the cheapest of all."""
-    lesson = Lesson(
-        np.zeros((1, len(STATE)), np.float32),
-        np.zeros((1, 2, len(CANDIDATE)), np.float32),
-        mask=np.array([[True, True]]),
-        choices=np.array([[0] * 9 + [1]], np.int8),
-        costs=np.float32([1] * 8 + [0.97, 0.98]),
-    )
-    of_popular, of_other = compute_regrets(lesson)[0]
-    assert of_popular > of_other == 0
+    expected = [of_first, 0.0, of_first + UNTRIED_REGRET + 0.4, 0.0]
+    assert compute_regrets(lesson)[0].tolist() == pytest.approx(expected)
 
 
 @pytest.mark.slow
