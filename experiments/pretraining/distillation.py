@@ -16,7 +16,8 @@ arXiv 1406.5979.
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 from typing import Any, NamedTuple
 
 import numpy as np
@@ -109,6 +110,17 @@ def distil(lessons: Lesson, seed: int, num_updates: int = NUM_UPDATES) -> Weight
     return fit_scorer(lessons, compute_loss, seed, num_updates, WEIGHT_DECAY)
 
 
+@contextmanager
+def _flush_denormals() -> Iterator[None]:
+    """The gradients of unlikely candidates are denormal, and slow. The mode affects NumPy too."""
+    torch.set_flush_denormal(True)
+    try:
+        yield
+    finally:
+        torch.set_flush_denormal(False)
+
+
+@_flush_denormals()
 def fit_scorer(
     lessons: Lesson,
     compute_loss: Callable[[torch.Tensor, Batch], torch.Tensor],
@@ -118,7 +130,6 @@ def fit_scorer(
 ) -> Weights:
     """Train a new scorer on the lessons' observations, to the least loss of its scores [N, K]."""
     torch.set_num_threads(1)
-    torch.set_flush_denormal(True)  # the gradients of unlikely candidates are denormal, and slow
     torch.manual_seed(seed)
     state, candidates, mask = (torch.from_numpy(each).flatten(end_dim=1) for each in lessons[:3])
 

@@ -1,10 +1,8 @@
 """Trains several scorers on the same lessons, and then one that scores like their mean.
 
 Each scorer alone fails badly in a few scenarios, but in other ones than the rest. In their mean, a
-high price of any member rules a candidate out. So the mean leaves the heuristic only where all
-members would.
-
-Source: Hinton, Vinyals and Dean, "Distilling the knowledge in a neural network", arXiv 1503.02531.
+high price of any member counts against a candidate. So the mean seldom leaves the heuristic unless
+the members agree.
 """
 
 from __future__ import annotations

@@ -80,6 +80,7 @@ def test_a_merged_network_avoids_what_any_member_rules_out() -> None:
     lessons = Lesson(state, candidates, mask, np.zeros(0), np.zeros(0))
     assert list(map(choose, members)) == [1, 0]
     assert choose(merge(members, lessons, seed=0, num_updates=60)) == 2
+    assert np.finfo(np.float32).tiny / 2 > 0, "denormal numbers work again after the training"
 
 
 @pytest.mark.long
