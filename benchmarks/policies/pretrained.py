@@ -152,8 +152,8 @@ def main() -> None:
     parser.add_argument(
         "--seed",
         type=int,
-        default=100_000,
-        help="of the first scenario; training uses those from 1,000,000 on",
+        default=200_000,
+        help="of the first scenario; lower ones chose the weights, and training starts at 10^6",
     )
     parser.add_argument(
         "--fine-tune",

@@ -2,7 +2,7 @@
 
     python -m drlctl.experiments.pretraining --traces FOLDER
 
-It does not reproduce the shipped weights. Its result depends on the processor, and on details of
+The shipped weights come from the defaults. Their bits depend on the processor, and on details of
 the simulator and the action mask. A training that was stopped goes on when the command is repeated.
 
 In each of many random scenarios (rounds.py), teachers compete, which makes a lesson (lessons.py).
