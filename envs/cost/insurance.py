@@ -17,6 +17,7 @@ import numpy.typing as npt
 
 from drlctl.envs.cost.latency import Inputs
 from drlctl.envs.cost.model import CostModel
+from drlctl.envs.cost.timeline import Timeline
 from drlctl.envs.observation_batch import FloatArray
 from drlctl.runtime.core.reserve import (
     DELIVERY_SHARE,
@@ -43,8 +44,10 @@ _HOPELESS = 100.0
 
 
 class Latencies(NamedTuple):
-    """The rows of a Timeline (timeline.py) that insurance needs."""
+    """The rows of a Timeline (timeline.py) that insurance needs, and the work on the device."""
 
+    device_s: FloatArray
+    """The result of `Insurance.compute_device_s`."""
     latency_s: FloatArray
     wait_s: FloatArray
     uplink_wait_s: FloatArray
@@ -74,6 +77,8 @@ class Insurance:
         exact_error = min(errors[~is_degraded], default=errors.min())
         self._losses = np.where(is_degraded, errors - exact_error, 0.0).clip(min=0.0)[:, None]
         self._device_s = cost_model.mean("device_s")[:, None]
+        self._decoding_s = cost_model.average(cost_model.decoding_s["device_s"])[:, None]
+        self._s_per_byte = cost_model.average(cost_model.per_file_byte["device_s"])[:, None]
         self._is_local = cost_model.mean("uplink_bytes")[:, None] == 0
         self._rungs = np.flatnonzero(self._is_local)
         has_stages = np.array([[decision.cuts[0] > 0] for decision in cost_model.decisions])
@@ -88,9 +93,22 @@ class Insurance:
         has_rung: Mask = np.logical_or.reduce(possible[self._rungs], axis=0)
         return has_rung
 
-    def find_fitting(self, state: Inputs, reserve: FloatArray) -> Mask:
+    def compute_device_s(self, exit_paths: Timeline) -> FloatArray:
+        """Compute each decision's work on the device, for the requests of a timeline of exit paths.
+
+        The cost model's times include the decoding of a file of mean size. A larger file takes
+        longer, and tensors are not decoded.
+        """
+        device_s = self._device_s
+        if exit_paths.more_bytes is not None:
+            more_s = self._s_per_byte * exit_paths.more_bytes
+            if exit_paths.size_powers is not None:
+                more_s = np.where(exit_paths.size_powers[0] > 0, -self._decoding_s, more_s)
+            device_s = np.maximum(device_s + more_s, 0.0)
+        return device_s * exit_paths.inputs["device_time"]
+
+    def find_fitting(self, state: Inputs, reserve: FloatArray, device_s: FloatArray) -> Mask:
         """Find the decisions whose work on the device leaves the reserve of other requests."""
-        device_s = self._scale_device_s(state)
         done_in_s = state["device_backlog_s"] + RUNG_FACTOR * device_s
         fits: Mask = (device_s == 0) | (done_in_s <= reserve[1])
         return fits
@@ -101,14 +119,14 @@ class Insurance:
         """Assess the `possible` decisions. `reserve` is `RawState.reserve`."""
         reserve_s, spare_s = reserve
         backlog_s = state["device_backlog_s"]
-        device_s = self._scale_device_s(state)
+        device_s = times.device_s
         rung_s = np.where(possible & self._is_local, device_s, np.inf)
         is_fastest = possible & (rung_s <= rung_s.min(axis=0)) & self._is_local
         price_per_s = self._price_device_second(state, rung_s, is_fastest)
         free_s = np.maximum(state.mean_gap_s - state.waited_s, 0.0)
 
         # Each offload is tried with each rung as its backup, [D, R, N].
-        chance = self._estimate_chance(state, device_s, times)
+        chance = self._estimate_chance(state, times)
         rungs = self._rungs
         both_s = device_s[:, None] + rung_s[rungs]
         may_follow = (backlog_s + RUNG_FACTOR * both_s <= spare_s) | is_fastest[rungs]
@@ -127,7 +145,7 @@ class Insurance:
         has_time = (device_s == 0) | (covered_in_s <= (1 - DELIVERY_SHARE) * state.deadline_s)
         keeps_up = has_time & (covered_in_s <= state.mean_gap_s)
         is_bare = self._is_partitioned & ~keeps_up
-        fits = self.find_fitting(state, reserve) & (
+        fits = self.find_fitting(state, reserve, device_s) & (
             (has_time & ~is_futile) | self._is_local | is_bare
         )
 
@@ -163,9 +181,6 @@ class Insurance:
         price: FloatArray = scarcity * stays_busy * displaced * local_loss
         return price
 
-    def _scale_device_s(self, state: Inputs) -> FloatArray:
-        return self._device_s * state["device_time"]
-
     def _price_device_second(
         self, state: Inputs, rung_s: FloatArray, is_fastest: Mask
     ) -> FloatArray:
@@ -182,11 +197,12 @@ class Insurance:
         price_per_s: FloatArray = PRICE_SHARE * gain_per_s * scarcity
         return price_per_s
 
-    def _estimate_chance(self, state: Inputs, device_s: FloatArray, times: Latencies) -> FloatArray:
+    def _estimate_chance(self, state: Inputs, times: Latencies) -> FloatArray:
         """Estimate the probability that each offload is on time.
 
         Only the time on the uplink is uncertain, and the logarithm of its error is logistic.
         """
+        device_s = times.device_s
         queue_s = state.uplink_queue + OF_OVERDUE * state.uplink_overdue_s
         ready_s = (state["device_backlog_s"] + device_s) * (device_s > 0)
         link_s = np.maximum(queue_s - ready_s, 0.0) + times.sending_s

@@ -238,7 +238,7 @@ class Predictor:
         timeline = self._mix(raw, exit_paths) if self._has_early_exit else exit_paths
         timeline.is_late = raw.is_late
         timeline.takes_reserve = None
-        timeline.insured = None if raw.reserve is None else self._insure(raw, timeline)
+        timeline.insured = None if raw.reserve is None else self._insure(raw, timeline, exit_paths)
         return timeline
 
     def _mix(self, raw: RawState, exit_paths: Timeline) -> Timeline:
@@ -254,7 +254,9 @@ class Predictor:
         timeline.surplus = exit_paths.surplus
         return timeline
 
-    def _insure(self, raw: RawState, timeline: Timeline) -> InsuredChoice | None:
+    def _insure(
+        self, raw: RawState, timeline: Timeline, exit_paths: Timeline
+    ) -> InsuredChoice | None:
         """Assess the insured requests that may have to degrade.
 
         In their rows `miss` and `cost`, a failed offload then counts as the response of its backup.
@@ -266,7 +268,9 @@ class Predictor:
         state = timeline.inputs
         possible = self._find_possible(raw)
         risk = self._compute_risk(raw, timeline)
-        timeline.takes_reserve = ~insurance.find_fitting(state, reserve) & (reserve[0] > 0)
+        device_s = insurance.compute_device_s(exit_paths)
+        fits = insurance.find_fitting(state, reserve, device_s)
+        timeline.takes_reserve = ~fits & (reserve[0] > 0)
         fitting = possible & ~timeline.takes_reserve
         link_s = timeline.compute_slower_link_s()
         suffices = self._degradation.find_sufficient(
@@ -278,6 +282,7 @@ class Predictor:
             return None
 
         times = Latencies(
+            device_s,
             timeline.latency_s,
             timeline.wait_s,
             timeline.late_s[1],
