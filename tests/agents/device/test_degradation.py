@@ -18,6 +18,7 @@ from drlctl.agents.device.pretrained import build_all_decisions, make_general_po
 from drlctl.envs.cost.degradation import DegradationMask
 from drlctl.envs.cost.insurance import Insurance, Latencies
 from drlctl.envs.cost.latency import INPUT, Inputs
+from drlctl.envs.cost.model import FileInputs
 from drlctl.envs.cost.predictor import Predictor
 from drlctl.envs.observation_batch import RawState
 from drlctl.runtime.artifacts.losses import Allowance
@@ -27,6 +28,7 @@ from drlctl.runtime.core.node_spec import HostedModel
 from drlctl.runtime.core.policy import RequestLimits
 from drlctl.runtime.core.request import Response
 from drlctl.runtime.messages import Outcome
+from drlctl.runtime.messages.telemetry import Trends
 from drlctl.runtime.node.build import Machine
 from drlctl.runtime.node.config import NodeConfig
 from drlctl.runtime.profiling.reference import build_manifest_profile
@@ -274,6 +276,40 @@ def test_without_spare_time_a_partition_stays_usable_if_it_is_lighter_than_the_b
     state.mean_gap_s = np.array([JOB_S / 10])
     reserve = np.array([[JOB_S / 2], [0.0]])
 
-    times = Latencies(*np.zeros((5, 3, 1)))
+    times = Latencies(model.mean("device_s")[:, None], *np.zeros((5, 3, 1)))
     loss = Insurance(model).assess(state, reserve, np.ones((3, 1), bool), times).loss
     assert np.isfinite(loss[:, 0]).tolist() == [True, True, False]
+
+
+@pytest.mark.parametrize(
+    ("size", "variant"),
+    [
+        ({"tensor_bytes": 1000}, "int8"),
+        ({"file_bytes": 1}, "int8"),
+        ({"file_bytes": 1000}, "pruned"),
+    ],
+)
+def test_an_insured_request_counts_only_the_decoding_of_its_own_input(
+    size: dict[str, int], variant: str
+) -> None:
+    """Tensors and tiny files leave time for int8, which a file of mean size does not."""
+    every = build_all_decisions(build_manifest_profile(LADDER), scenario_of([DEGRADE]))
+    local = every.restrict([replace(EXACT, variant=name, cuts=(3, 3)) for name in TIMES_S])
+    decoding_s = JOB_S / 2
+    model = replace(
+        local,
+        device_s=tuple(time_s + decoding_s for time_s in local.device_s),
+        files=FileInputs(mean_bytes=1000, decode_s_per_byte=(decoding_s / 1000, 0.0, 0.0)),
+    )
+    spare_s = 0.9 * JOB_S
+    observation = make_observation(deadline_s=spare_s, arrival_rate_per_s=0.0, **size)
+    insured = replace(
+        observation,
+        reserve_s=JOB_S / 5,
+        spare_s=spare_s,
+        trends=Trends(num_requests=32, gap_s=10.0),
+    )
+
+    choice = Predictor(model).run(RawState.from_observation(insured)).insured
+    assert choice is not None
+    assert model.decisions[choice.loss.argmin()].variant == variant
