@@ -77,8 +77,9 @@ def main() -> None:
             progress=progress,
         )
 
-    with ProgressLine("training the networks"):
-        for_requests = train_network(lessons, given.seed)
+    with ProgressLine("training the network for requests") as progress:
+        for_requests = train_network(lessons, given.seed, ray=given.ray, progress=progress)
+    with ProgressLine("training the network for tau"):
         for_tau = train_tau_network(given.seed)
     save_weights(dict(for_requests.arrays), FEATURES, given.out / WEIGHTS.name)
     save_weights(for_tau.arrays(), TAU_FEATURES, given.out / TAU_WEIGHTS.name)

@@ -29,6 +29,7 @@ from drlctl.agents.training.scoring import CandidateScorer, ObsTensors, standard
 from drlctl.envs.features.encoder import CANDIDATE, STATE, USUAL_COST
 from drlctl.envs.features.names import FeatureNames
 from drlctl.experiments.pretraining.lessons import Lesson
+from drlctl.runtime.host.progress import Progress, ignore_progress
 
 FEATURES = FeatureNames(state=tuple(STATE), candidates=tuple(CANDIDATE))
 SHAPE = NetworkShape(
@@ -65,6 +66,7 @@ STATE_NOISE = 0.3
 """Noise on the state, in standard deviations, so that the scorer cannot recognise a scenario."""
 NUM_STANDARDISED = 50_000
 """The observations from which the means and the deviations of the features are taken."""
+UPDATES_PER_REPORT = 100
 
 
 def compute_regrets(lesson: Lesson) -> Float32:
@@ -98,7 +100,9 @@ class Batch(NamedTuple):
     """The share of the updates that is done."""
 
 
-def distil(lessons: Lesson, seed: int, num_updates: int = NUM_UPDATES) -> Weights:
+def distil(
+    lessons: Lesson, seed: int, num_updates: int = NUM_UPDATES, progress: Progress = ignore_progress
+) -> Weights:
     """Train a new scorer on joined lessons, whose arrays have a first axis L."""
     by_lesson = np.stack([compute_regrets(Lesson(*each)) for each in zip(*lessons, strict=True)])
     regrets = torch.from_numpy(by_lesson).flatten(end_dim=1)
@@ -107,7 +111,7 @@ def distil(lessons: Lesson, seed: int, num_updates: int = NUM_UPDATES) -> Weight
         bonus = np.interp(batch.trained_share, [0, COOLING_SHARE], [FIRST_ENTROPY, LAST_ENTROPY])
         return compute_expected_regret(scores, regrets[batch.rows], float(bonus))
 
-    return fit_scorer(lessons, compute_loss, seed, num_updates, WEIGHT_DECAY)
+    return fit_scorer(lessons, compute_loss, seed, num_updates, WEIGHT_DECAY, progress=progress)
 
 
 @contextmanager
@@ -127,6 +131,8 @@ def fit_scorer(
     seed: int,
     num_updates: int,
     weight_decay: float,
+    *,
+    progress: Progress,
 ) -> Weights:
     """Train a new scorer on the lessons' observations, to the least loss of its scores [N, K]."""
     torch.set_num_threads(1)
@@ -154,6 +160,8 @@ def fit_scorer(
         torch.nn.utils.clip_grad_norm_(scorer.parameters(), 1.0)
         optimiser.step()
         schedule.step()
+        if not update % UPDATES_PER_REPORT:
+            progress("training", update / num_updates)
     return Weights(SHAPE, scorer.arrays())
 
 

@@ -16,9 +16,11 @@ from drlctl.agents.training.scoring import CandidateScorer
 from drlctl.experiments.pretraining.distillation import NUM_UPDATES, Batch, distil, fit_scorer
 from drlctl.experiments.pretraining.lessons import Lesson
 from drlctl.experiments.spread import Part, spread
-from drlctl.runtime.host.progress import Progress
+from drlctl.runtime.host.progress import Progress, ignore_progress, scale_progress
 
 NUM_MEMBERS = 4
+MEMBERS_SHARE = 0.5
+"""The members' share of the time on two cores, for the progress line."""
 GAP_WEIGHT = 1.0
 """The weight of the errors in all candidates' scores, beside the cross-entropy of the choice.
 
@@ -28,20 +30,38 @@ WEIGHT_DECAY = 0.01
 """It is low, because the mean's scores have no noise that the scorer could learn."""
 
 
-def train_network(lessons: Lesson, seed: int, num_updates: int = NUM_UPDATES) -> Weights:
-    """The scorer for joined lessons. Its members are trained on all processors of this host."""
+def train_network(
+    lessons: Lesson,
+    seed: int,
+    num_updates: int = NUM_UPDATES,
+    *,
+    ray: str = "",
+    progress: Progress = ignore_progress,
+) -> Weights:
+    """The scorer for joined lessons. `ray` says where its members train, as in `spread`."""
     seeds = range(seed * NUM_MEMBERS, (seed + 1) * NUM_MEMBERS)
     parts = [Part(f"member {each}", (lessons, each, num_updates)) for each in seeds]
-    members = {part.name: weights for part, weights in spread(train_member, parts)}
-    return merge([members[part.name] for part in parts], lessons, seed, num_updates)
+    of_members = scale_progress(progress, 0.0, MEMBERS_SHARE)
+    trained = spread(train_member, parts, ray=ray, progress=of_members)
+    members = {part.name: weights for part, weights in trained}
+
+    of_merge = scale_progress(progress, MEMBERS_SHARE, 1.0)
+    return merge([members[part.name] for part in parts], lessons, seed, num_updates, of_merge)
 
 
 def train_member(part: Part, progress: Progress) -> Weights:
     """Call `distil` with the part's arguments."""
-    return distil(*part.argument)
+    lessons, seed, num_updates = part.argument
+    return distil(lessons, seed, num_updates, progress)
 
 
-def merge(members: Sequence[Weights], lessons: Lesson, seed: int, num_updates: int) -> Weights:
+def merge(
+    members: Sequence[Weights],
+    lessons: Lesson,
+    seed: int,
+    num_updates: int,
+    progress: Progress = ignore_progress,
+) -> Weights:
     """Train a scorer to give the members' mean scores, in and near the lessons' observations."""
     scorers = [
         CandidateScorer(member.shape).requires_grad_(requires_grad=False) for member in members
@@ -55,7 +75,7 @@ def merge(members: Sequence[Weights], lessons: Lesson, seed: int, num_updates: i
         of_choice = torch.nn.functional.cross_entropy(scores, targets.softmax(dim=1))
         return of_choice + GAP_WEIGHT * errors.square().mean()
 
-    return fit_scorer(lessons, compute_loss, seed, num_updates, WEIGHT_DECAY)
+    return fit_scorer(lessons, compute_loss, seed, num_updates, WEIGHT_DECAY, progress=progress)
 
 
 def _compress_gaps(scores: torch.Tensor) -> torch.Tensor:

@@ -21,7 +21,7 @@ from drlctl.experiments.pretraining.distillation import (
     compute_regrets,
     distil,
 )
-from drlctl.experiments.pretraining.ensemble import merge, train_network
+from drlctl.experiments.pretraining.ensemble import NUM_MEMBERS, merge, train_network
 from drlctl.experiments.pretraining.lessons import Lesson, make_lesson
 from drlctl.experiments.pretraining.rounds import collect_lessons
 from drlctl.experiments.pretraining.scenarios import SampledScenario
@@ -105,11 +105,19 @@ def test_a_stopped_training_goes_on_to_the_same_weights(
     monkeypatch.setattr("drlctl.experiments.spread.count_usable_processors", lambda: 1)
     profiles = [load_shipped_profile("digits-cnn")]
 
+    shares: list[float] = []
+
+    def note_share(_: str, share: float) -> None:
+        shares.append(share)
+
     def train(seed: int = 0) -> dict[str, np.ndarray]:
         lessons = collect_lessons(profiles, effort=0.01, seed=seed, folder=tmp_path)
-        return dict(train_network(lessons, seed, num_updates=30).arrays)
+        return dict(train_network(lessons, seed, num_updates=30, progress=note_share).arrays)
 
     whole = train()
+    assert shares == sorted(shares)
+    assert len(set(shares)) == NUM_MEMBERS + 1
+
     (tmp_path / "sites-1.safetensors").unlink()
     written_at_ns = (tmp_path / "generated-1.safetensors").stat().st_mtime_ns
     with pytest.raises(InvalidInput, match="with --seed 0, got 1"):
