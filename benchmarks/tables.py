@@ -7,6 +7,7 @@ both for the tables that are there already.
 
 from __future__ import annotations
 
+import hashlib
 import math
 import shlex
 import subprocess
@@ -145,27 +146,29 @@ class Recorder:
 class _JournalFile(msgspec.Struct):
     provenance: Provenance
     results: dict[str, Any]
+    inputs_digest: str = ""
 
 
 class Journal:
     """Keeps the results of a long run's parts in a file, so that a stopped run can go on.
 
-    `results` begins with those of an earlier run, if that had the same command and the same code.
+    `results` begins with those of an earlier run, if that had the same command, code and `inputs`.
     """
 
-    def __init__(self, path: Path, provenance: Provenance) -> None:
+    def __init__(self, path: Path, provenance: Provenance, inputs: bytes = b"") -> None:
         self._path = path
-        self._provenance = provenance
-        self.results: dict[str, Any] = {}
+        self._saved = _JournalFile(provenance, {}, hashlib.sha256(inputs).hexdigest())
         if path.exists():
             earlier = msgspec.json.decode(path.read_bytes(), type=_JournalFile)
-            if earlier.provenance.command == provenance.command and is_current(earlier.provenance):
-                self.results = earlier.results
+            is_same_command = earlier.provenance.command == provenance.command
+            has_same_inputs = earlier.inputs_digest == self._saved.inputs_digest
+            if is_same_command and has_same_inputs and is_current(earlier.provenance):
+                self._saved.results = earlier.results
+        self.results = self._saved.results
 
     def add(self, part: str, result: object) -> None:
         self.results[part] = result
-        saved = _JournalFile(self._provenance, self.results)
-        write_atomically(self._path, msgspec.json.encode(saved))
+        write_atomically(self._path, msgspec.json.encode(self._saved))
 
 
 def is_current(origin: Provenance) -> bool:

@@ -6,8 +6,8 @@ The queue price is tuned for each scenario.
         [--fine-tune 100000] [--ray ADDRESS]
 
 Tuning and comparison use different episodes. It takes one to two hours on two cores. OUT keeps the
-costs of each scenario, so a stopped run goes on if its command and the committed code are the same.
-Ray's workers need this repository, and the traces at the same path.
+costs of each scenario, so a stopped run goes on if its command, traces and committed code are the
+same. Ray's workers need this repository, and the traces at the same path.
 """
 
 from __future__ import annotations
@@ -170,7 +170,8 @@ def main() -> None:
     measured = (
         write_uplinks(given.traces, given.out.resolve() / "uplinks.jsonl") if given.traces else None
     )
-    journal = Journal(given.out / "costs.json", recorder.provenance)
+    uplinks = Path(measured.path).read_bytes() if measured else b""
+    journal = Journal(given.out / "costs.json", recorder.provenance, uplinks)
     selected = select_judged(given.seed, measured, journal.results)
     judged = [
         Judged(*each, given.fine_tune) for each in itertools.islice(selected, given.scenarios)

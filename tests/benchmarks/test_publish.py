@@ -45,7 +45,7 @@ def test_only_tables_of_the_present_code_are_skipped(
     assert publish.list_stale(tmp_path, ["current", "dirty"]) == {"b": ["dirty"]}
 
 
-def test_a_journal_gives_its_results_only_to_the_same_command_and_code(
+def test_a_journal_gives_its_results_only_to_the_same_command_code_and_inputs(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("benchmarks.tables.is_present_code", lambda commit: commit == "new")
@@ -54,6 +54,7 @@ def test_a_journal_gives_its_results_only_to_the_same_command_and_code(
     Journal(path, run).add("first", {"cost": 1.5})
     assert Journal(path, run).results == {"first": {"cost": 1.5}}
     assert Journal(path, replace(run, command="b")).results == {}
+    assert Journal(path, run, b"other traces").results == {}
 
     for earlier in (replace(run, commit="old"), replace(run, is_dirty=True)):
         Journal(path, earlier).add("first", {"cost": 1.5})
