@@ -100,7 +100,7 @@ def on_traces(scenario: Scenario, traces: Path | None) -> Scenario:
 def policies_for(
     scenario: Scenario, profile: Profile, num_trainings: int, *, fine_tune: bool
 ) -> dict[str, Sequence[Policy]]:
-    """The reference first, which is the plain rule, tuned as in version 0.3.0."""
+    """The reference first, which is the tuned queue price without the extended rule."""
     decisions = build_action_set_costs(scenario, profile).decisions
     known = tune_plain_heuristic(scenario, profile, decisions)
     model = build_action_set_costs(known, profile)

@@ -1,10 +1,10 @@
 """Cameras on a link, through an outage, and on a shared server, beside the alternatives.
 
-    python -m benchmarks.serving.cameras live YOLOX.onnx CLIPS WORK [--earlier PYTHON]
+    python -m benchmarks.serving.cameras live YOLOX.onnx CLIPS WORK
     python -m benchmarks.serving.cameras simulated YOLOX.onnx CLIPS WORK
 
 `live` starts a joined site with kernel links for each row, which takes 40 s, and needs a quiet
-host. Speeds are emulated. With `--earlier`, it also measures the drlctl of that interpreter.
+host. Speeds are emulated.
 `simulated` compares drlctl's frame scheduler with two rivals, for many more cameras.
 WORK keeps the footage, its detections and the logs.
 """
@@ -12,10 +12,8 @@ WORK keeps the footage, its detections and the logs.
 from __future__ import annotations
 
 import argparse
-import sys
 from collections.abc import Sequence
 from contextlib import ExitStack
-from functools import partial
 from pathlib import Path
 
 from benchmarks.network.namespaces import Network, become_device
@@ -23,7 +21,6 @@ from benchmarks.serving.cameras.capacity import SYSTEMS, TARGET_F1, count_camera
 from benchmarks.serving.cameras.detector import Detector, write_resized
 from benchmarks.serving.cameras.footage import deal_clips
 from benchmarks.serving.cameras.live import Link, Situation, measure
-from benchmarks.serving.cameras.live_site import Installation
 from benchmarks.serving.cameras.recordings import Recording
 from benchmarks.serving.cameras.replay import Replay
 from benchmarks.serving.cameras.scores import Scores, combine, find_delay_ms
@@ -46,8 +43,8 @@ ROWS = {
 SLOW_SERVER = Situation(
     (Link(200),), (SLOW_DEVICE, "--set=topology.edge.full_model_s=0.1", "--degrade")
 )
-FILTER = "--set=topology.device.filter.threshold=2"
-"""The way of earlier versions to skip frames."""
+FIRST_COUNT = 6
+"""The number of cameras with which the search on the slow server begins."""
 LIMITS = {Limit("1 Mbit/s", 125_000, 0.005): 12, Limit("one server", 125e6, 0.025): 24}
 """Each with the number of cameras for which its scores are shown."""
 SCORES = {"F1": ".2f", "strict F1": ".2f", "new object, median ms": ".0f", "p80": ".0f"}
@@ -57,56 +54,43 @@ def list_scores(scores: Scores) -> list[Cell]:
     return [scores.f1, scores.strict_f1, find_delay_ms(scores, 0.5), find_delay_ms(scores, 0.8)]
 
 
-def run_rows(
-    network: Network, versions: Sequence[Installation], recordings: Sequence[Recording], work: Path
-) -> None:
+def run_rows(network: Network, recordings: Sequence[Recording], work: Path) -> None:
     shares = dict.fromkeys(("answered", "on time", "detected", "same objects"), ".0%")
     costs = {"bytes / source's": ".2f", "device CPU ms": ".1f"}
     table = Recorder().start_table(
         "cameras-live",
         "Frames of cameras, live with kernel links and emulated speeds",
-        {"situation": "", "version": ""} | shares | SCORES | costs,
+        {"situation": ""} | shares | SCORES | costs,
     )
     for name, (num_cameras, situation) in ROWS.items():
-        for version in versions:
-            seen = measure(
-                network, version, situation, deal_clips(recordings, num_cameras)[0], work
-            )
-            table.add(
-                name,
-                version.name,
-                *(seen.answered_share, seen.scores.on_time_share, seen.detected_share),
-                seen.same_share,
-                *list_scores(seen.scores),
-                *(seen.bytes_ratio, 1000 * seen.device_cpu_s),
-            )
+        seen = measure(network, situation, deal_clips(recordings, num_cameras)[0], work)
+        table.add(
+            name,
+            *(seen.answered_share, seen.scores.on_time_share, seen.detected_share),
+            seen.same_share,
+            *list_scores(seen.scores),
+            *(seen.bytes_ratio, 1000 * seen.device_cpu_s),
+        )
 
 
-def run_slow_server(
-    network: Network, versions: Sequence[Installation], recordings: Sequence[Recording], work: Path
-) -> None:
+def run_slow_server(network: Network, recordings: Sequence[Recording], work: Path) -> None:
     table = Recorder().start_table(
         "cameras-server",
         "Cameras on a server that takes 100 ms a frame, live with emulated speeds",
-        {"version": "", "cameras": ".1f", "on time": ".0%", "detected": ".0%"} | SCORES,
+        {"cameras": ".1f", "on time": ".0%", "detected": ".0%"} | SCORES,
     )
 
-    def measure_f1(version: Installation, situation: Situation, count: int) -> float:
+    def measure_f1(count: int) -> float:
         runs = [
-            measure(network, version, situation, played, work)
-            for played in deal_clips(recordings, count)
+            measure(network, SLOW_SERVER, played, work) for played in deal_clips(recordings, count)
         ]
         scores = combine([run.scores for run in runs])
         detected_share = sum(run.detected_share for run in runs) / len(runs)
-        table.add(version.name, count, scores.on_time_share, detected_share, *list_scores(scores))
+        table.add(count, scores.on_time_share, detected_share, *list_scores(scores))
         return scores.f1
 
-    for version in versions:
-        situation, first = SLOW_SERVER, 6
-        if not version.has_command("cameras"):
-            situation, first = situation._replace(options=(*situation.options, FILTER)), 2
-        count = count_cameras(partial(measure_f1, version, situation), first)
-        table.add(f"{version.name}, interpolated", count, None, None, TARGET_F1, None, None, None)
+    count = count_cameras(measure_f1, FIRST_COUNT)
+    table.add(f"{count:.1f}, interpolated", None, None, TARGET_F1, None, None, None)
 
 
 def run_simulated(recordings: Sequence[Recording]) -> None:
@@ -132,7 +116,6 @@ def main() -> None:
     parser.add_argument("detector", type=Path, help="Megvii's yolox_nano.onnx")
     parser.add_argument("clips", type=Path, help="a folder of videos")
     parser.add_argument("work", type=Path)
-    parser.add_argument("--earlier", type=Path, metavar="PYTHON")
     arguments = parser.parse_args()
     clips = sorted(
         filter(lambda file: is_video(file.name), arguments.clips.iterdir()), reverse=True
@@ -151,13 +134,10 @@ def main() -> None:
         run_simulated(recordings)
         return
 
-    versions = [Installation("this", Path(sys.executable))]
-    if arguments.earlier:
-        versions.append(Installation("earlier", arguments.earlier.absolute()))
     with ExitStack() as stack:
         network = Network(stack)
-        run_rows(network, versions, recordings, work)
-        run_slow_server(network, versions, recordings, work)
+        run_rows(network, recordings, work)
+        run_slow_server(network, recordings, work)
 
 
 if __name__ == "__main__":

@@ -14,7 +14,7 @@ import psutil
 
 from benchmarks.network.namespaces import Network
 from benchmarks.serving.cameras.footage import FRAMES_PER_S, NUM_FRAMES, Camera
-from benchmarks.serving.cameras.live_site import Installation, LiveSite
+from benchmarks.serving.cameras.live_site import HOMES, LiveSite
 from benchmarks.serving.cameras.recordings import Recording
 from benchmarks.serving.cameras.scores import SLO_S, Answer, Scores, combine, score
 
@@ -66,22 +66,18 @@ class Line(NamedTuple):
 
 
 def measure(
-    network: Network,
-    installation: Installation,
-    situation: Situation,
-    played: Sequence[Recording],
-    work: Path,
+    network: Network, situation: Situation, played: Sequence[Recording], work: Path
 ) -> Measured:
     """Start a site with a camera for each recording, and score one loop after a warm-up."""
-    site = LiveSite(network, installation, work)
+    site = LiveSite(network, work)
     stopping = threading.Event()
     cameras = [Camera(recording.footage, stopping) for recording in played]
-    received: list[tuple[int, float, bytes]] = []
+    received: list[tuple[float, bytes]] = []
     try:
         with site.run(situation.options):
             _set_link(network, situation.links[0])
-            for index, stream in enumerate(site.read_cameras([each.url for each in cameras])):
-                threading.Thread(target=_collect, args=(index, stream, received)).start()
+            stream = site.read_cameras([each.url for each in cameras])
+            threading.Thread(target=_collect, args=(stream, received)).start()
             while min(len(camera.sent_at_s) for camera in cameras) < WARM_UP_FRAMES:
                 site.check_running()
                 time.sleep(0.02)
@@ -95,7 +91,7 @@ def measure(
         stopping.set()
 
     spans = [range(first, first + NUM_FRAMES) for first in firsts]
-    lines = _parse(received, work / installation.name / "lines.jsonl", len(cameras))
+    lines = _parse(received, work / HOMES / "lines.jsonl", len(cameras))
     scores = [
         score([line.answer for line in own], recording.reference, camera.sent_at_s, span)
         for own, recording, camera, span in zip(lines, played, cameras, spans, strict=True)
@@ -135,25 +131,23 @@ def _count_sent_bytes() -> int:
     return psutil.net_io_counters(pernic=True)["far"].bytes_sent
 
 
-def _collect(
-    index: int, stream: Iterable[bytes] | None, received: list[tuple[int, float, bytes]]
-) -> None:
+def _collect(stream: Iterable[bytes] | None, received: list[tuple[float, bytes]]) -> None:
     for text in stream or ():
-        received.append((index, time.monotonic(), text))  # noqa: PERF401  # it is read meanwhile
+        received.append((time.monotonic(), text))  # noqa: PERF401  # it is read meanwhile
 
 
 def _parse(
-    received: Sequence[tuple[int, float, bytes]], copy: Path, num_cameras: int
+    received: Sequence[tuple[float, bytes]], copy: Path, num_cameras: int
 ) -> list[list[Line]]:
     """Each camera's lines. `copy` gets all of them, for a look at the last run."""
-    copy.write_bytes(b"".join(text for *_, text in received))
+    copy.write_bytes(b"".join(text for _, text in received))
     lines: list[list[Line]] = [[] for _ in range(num_cameras)]
-    for index, at_s, text in received:
+    for at_s, text in received:
         line = json.loads(text) if text.endswith(b"\n") else {}
         if line.get("status") in ("ok", "late"):
             answer = Answer(line["frame"], at_s, _read_objects(line["objects"]))
             is_detected = line["reused"] == "no"
-            own = lines[int(line.get("camera", index))]
+            own = lines[int(line["camera"])]
             own.append(Line(answer, is_detected, is_detected and line["exact"]))
     return lines
 

@@ -1,4 +1,4 @@
-"""A joined site of one version, whose device and edge have a kernel link between them."""
+"""A joined site, whose device and edge have a kernel link between them."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ import urllib.request
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager, suppress
 from pathlib import Path
-from typing import IO, NamedTuple
+from typing import IO
 
 import psutil
 
@@ -22,29 +22,18 @@ from benchmarks.serving.cameras.detector import READING
 from benchmarks.serving.cameras.scores import SLO_S
 
 MODEL = "yolox"
+HOMES = "machines"
 DEVICE_HTTP = "127.0.0.1:8000"
 START_S = 300.0
-
-
-class Installation(NamedTuple):
-    """A version of drlctl, in its own virtual environment."""
-
-    name: str
-    python: Path
-
-    def has_command(self, name: str) -> bool:
-        asking = [str(self.python), "-I", "-m", "drlctl", name, "--help"]
-        return subprocess.run(asking, capture_output=True, check=False).returncode == 0
 
 
 class LiveSite:
     """Runs the commands that a user would. `work` has the detector and its samples."""
 
-    def __init__(self, network: Network, installation: Installation, work: Path) -> None:
+    def __init__(self, network: Network, work: Path) -> None:
         self._network = network
-        self._installation = installation
         self._work = work
-        self._homes = work / installation.name
+        self._homes = work / HOMES
         self._processes: dict[str, list[subprocess.Popen[bytes]]] = {"device": [], "edge": []}
 
     @contextmanager
@@ -95,18 +84,12 @@ class LiveSite:
             time.sleep(0.3)
         sys.exit(f"error: the device has not started; see {self._homes}/device.log")
 
-    def read_cameras(self, urls: Sequence[str]) -> list[IO[bytes] | None]:
-        """Start reading, and return the streams of JSON lines.
-
-        One stream has all cameras, named by their index. A version without that has one for each.
-        """
-        if not self._installation.has_command("cameras"):
-            return [self._start("device", "infer", url).stdout for url in urls]
-
+    def read_cameras(self, urls: Sequence[str]) -> IO[bytes] | None:
+        """Start reading, and return the stream of JSON lines. Cameras are named by their index."""
         tables = [f"[cameras.{i}]\nsource = {json.dumps(url)}\n" for i, url in enumerate(urls)]
         file = self._homes / "device" / "cameras.toml"
         file.write_text("".join(tables) + '[receivers]\nlines = "-"\n', encoding="utf-8")
-        return [self._start("device", "cameras", file, "--http=").stdout]
+        return self._start("device", "cameras", file, "--http=").stdout
 
     def check_running(self) -> None:
         for host, processes in self._processes.items():
@@ -124,7 +107,7 @@ class LiveSite:
         with (self._homes / f"{host}.log").open("ab") as log:
             process = self._network.spawn(
                 host,
-                *(self._installation.python, "-m", "drlctl", *arguments),
+                *(sys.executable, "-m", "drlctl", *arguments),
                 cwd=home,
                 env=environment,
                 stdin=subprocess.DEVNULL,
