@@ -41,7 +41,7 @@ BUDGETS = {
     "congested": {"traffic_bytes": 1350, "energy_joules": 0.0494},
     "grocery": {"traffic_bytes": 7900, "energy_joules": 0.248},
 }
-"""Per request: half of the traffic and 70 % of the energy that a camera uses without goals."""
+"""Per request. They are fixed, so that a policy cannot change its own budget."""
 DETAILS = {
     "scenario": "",
     "budget": "",
