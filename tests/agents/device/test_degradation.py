@@ -282,20 +282,21 @@ def test_without_spare_time_a_partition_stays_usable_if_it_is_lighter_than_the_b
 
 
 @pytest.mark.parametrize(
-    ("size", "variant"),
+    ("decoding_s", "size", "variant"),
     [
-        ({"tensor_bytes": 1000}, "int8"),
-        ({"file_bytes": 1}, "int8"),
-        ({"file_bytes": 1000}, "pruned"),
+        (JOB_S / 2, {"tensor_bytes": 1000}, "int8"),
+        (JOB_S / 2, {"file_bytes": 1}, "int8"),
+        (JOB_S / 2, {"file_bytes": 1000}, "pruned"),
+        (JOB_S / 10, {"file_bytes": 1000}, "int8"),
+        (JOB_S / 10, {"file_bytes": 5000}, "pruned"),
     ],
 )
 def test_an_insured_request_counts_only_the_decoding_of_its_own_input(
-    size: dict[str, int], variant: str
+    decoding_s: float, size: dict[str, int], variant: str
 ) -> None:
-    """Tensors and tiny files leave time for int8, which a file of mean size does not."""
+    """A mean file has 1000 bytes, and takes `decoding_s`. Half a job's time rules out int8."""
     every = build_all_decisions(build_manifest_profile(LADDER), scenario_of([DEGRADE]))
     local = every.restrict([replace(EXACT, variant=name, cuts=(3, 3)) for name in TIMES_S])
-    decoding_s = JOB_S / 2
     model = replace(
         local,
         device_s=tuple(time_s + decoding_s for time_s in local.device_s),
