@@ -29,8 +29,7 @@ NUM_ROUNDS = 4
 NUM_FACTORS = 32
 """Number of sets of factors in each round.
 
-In six scenarios, among them a fleet of 64, most of the saving came within three rounds of this
-size.
+Where the search saves anything, most of that comes within three rounds of this size.
 """
 FIRST_SPREAD = 1.0
 """The standard deviation of the first round's logarithms."""

@@ -20,7 +20,7 @@ from drlctl.runtime.host.progress import Progress, ignore_progress, scale_progre
 
 NUM_MEMBERS = 4
 MEMBERS_SHARE = 0.5
-"""The members' share of the time on two cores, for the progress line."""
+"""The members' share of the progress line. The merge gets the rest."""
 GAP_WEIGHT = 1.0
 """The weight of the errors in all candidates' scores, beside the cross-entropy of the choice.
 
