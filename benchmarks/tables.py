@@ -18,12 +18,16 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 import msgspec
+import numpy as np
 
 import drlctl
+from drlctl.experiments.results.stats import estimate_saving
 from drlctl.runtime.host.limits import describe_processor
 from drlctl.runtime.storage.files import write_atomically
 
 if TYPE_CHECKING:
+    from numpy.typing import ArrayLike
+
     from drlctl.experiments.results.difference import Difference
 
 ROOT = Path(__file__).parents[1]
@@ -193,6 +197,20 @@ def express_in_percent(difference: Difference | None) -> Cell:
     if (share := difference.relative) is None:
         return f"absolute: {difference.phrase}"
     return Interval(100 * share.mean, 100 * share.low, 100 * share.high)
+
+
+def estimate_gap(costs_by_training: ArrayLike, reference: np.ndarray) -> Interval:
+    """Percent by which costs [trainings, episodes] exceed those of a reference [episodes].
+
+    The 95 % interval covers both the episodes and the trainings.
+    """
+    costs = np.asarray(costs_by_training)
+    saving = estimate_saving(
+        list(costs.mean(axis=0)[:, None]), list(reference[:, None]), [costs.mean(axis=1)]
+    )
+    assert saving is not None, "the costs of requests are positive"
+    gap = -saving
+    return Interval(100 * gap.mean, 100 * gap.low, 100 * gap.high)
 
 
 def format_cell(cell: Cell, spec: str) -> str:

@@ -22,9 +22,8 @@ from benchmarks.policies.tasks import (
     NEEDS_MEMORY,
     NUM_ENVS,
     compute_gap_percent,
-    estimate_gap,
 )
-from benchmarks.tables import Recorder
+from benchmarks.tables import Recorder, estimate_gap
 from drlctl.envs.observation_batch import FloatArray
 from drlctl.envs.tasks import TEST_SEEDS
 from drlctl.runtime.console.output import ProgressLine
@@ -97,7 +96,7 @@ def main() -> None:
         ("PPO, worst seed", max(ppo, key=np.mean)),
     ):
         table.add(name, float(costs.mean()), compute_gap_percent(costs, baselines))
-    table.add("PPO", float(np.mean(ppo)), estimate_gap(np.array(ppo), baselines))
+    table.add("PPO", float(np.mean(ppo)), estimate_gap(ppo, baselines.reference))
 
 
 if __name__ == "__main__":

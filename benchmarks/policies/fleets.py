@@ -9,9 +9,9 @@ The same with a measured table, which has no codecs:
 Compare the rules that choose a route, each with the pretrained policy:
     python -m benchmarks.policies.fleets --routings
 
-There is a row for each combination. In a fleet, the other devices take the place of the scenario's
-background load. With --traces, which have lines with the direction `up`, heuristics are tuned and
-policies are trained on the first file, and all are judged on the second.
+There is a row for each fleet and policy. In a fleet, the other devices take the place of the
+scenario's background load. With --traces, which have lines with the direction `up`, heuristics are
+tuned and policies are trained on the first file, and all are judged on the second.
 """
 
 from __future__ import annotations
@@ -20,13 +20,12 @@ import argparse
 import copy
 import itertools
 import tempfile
-import time
 from collections.abc import Mapping, Sequence
 from pathlib import Path
 
 from msgspec.structs import replace
 
-from benchmarks.tables import Cell, Recorder, express_in_percent
+from benchmarks.tables import Recorder, express_in_percent
 from drlctl.agents.heuristics.greedy import Greedy
 from drlctl.agents.heuristics.pretrained import make_pretrained_policy
 from drlctl.agents.heuristics.queue_price import QueuePrice
@@ -100,15 +99,14 @@ def on_traces(scenario: Scenario, traces: Path | None) -> Scenario:
 def policies_for(
     scenario: Scenario, profile: Profile, num_trainings: int, *, fine_tune: bool
 ) -> dict[str, Sequence[Policy]]:
-    """The reference first, which is the tuned queue price without the extended rule."""
+    """The reference comes first. The plain rule is the tuned queue price without its extension."""
     decisions = build_action_set_costs(scenario, profile).decisions
     known = tune_plain_heuristic(scenario, profile, decisions)
+    extended = extend_heuristic(known, profile, decisions)
     model = build_action_set_costs(known, profile)
     policies: dict[str, Sequence[Policy]] = {
-        "tuned queue price": [QueuePrice(model)],
-        "with the extended rule": [
-            QueuePrice(build_action_set_costs(extend_heuristic(known, profile, decisions), profile))
-        ],
+        "queue-price-tuned": [QueuePrice(build_action_set_costs(extended, profile))],
+        "its plain rule": [QueuePrice(model)],
         "greedy": [Greedy(model)],
         "ignores the others": [IgnoresOthers(replace(model, queue_factors=USUAL_QUEUE_FACTORS))],
         "pretrained": [make_pretrained_policy(model)],
@@ -121,53 +119,30 @@ def policies_for(
                 )
                 for seed in range(num_trainings)
             )
-            policies["learned"] = [BundlePolicy(each.bundle) for each in trained]
+            name = "fine-tuned" if fine_tune else "learned"
+            policies[name] = [BundlePolicy(each.bundle) for each in trained]
     return policies
 
 
-def compare(
-    profiled: ProfiledScenario, given: argparse.Namespace
-) -> Mapping[str, tuple[Cell, str]]:
-    """One row: heading -> the cell and its format."""
+def compare(profiled: ProfiledScenario, given: argparse.Namespace) -> Mapping[str, Results]:
+    """The episodes of each policy, or of each rule for routes. The reference comes first."""
     scenario, profile = profiled
     judged = adapt_for_evaluation(on_traces(scenario, given.traces[1]))
     seeds = range(FIRST_SEED, FIRST_SEED + (given.episodes or scenario.scale_episodes(200)))
-    began_at_s = time.process_time()
     if given.routings:
         policy = make_pretrained_policy(build_action_set_costs(scenario, profile))
         routed = {
             rule: replace(judged, topology=replace(judged.topology, routing=rule))
             for rule in reversed(ROUTINGS)
         }
-        results: Mapping[str, Results] = {
+        return {
             rule: simulate(each, profile, {rule: [policy]}, seeds, policy).results[rule]
             for rule, each in routed.items()
         }
-        extra: dict[str, tuple[Cell, str]] = {}
-    else:
-        policies = policies_for(
-            on_traces(scenario, given.traces[0]),
-            profile,
-            given.trainings,
-            fine_tune=given.fine_tune,
-        )
-        extra = {"preparing, s of a core": (time.process_time() - began_at_s, ".0f")}
-        results = simulate(judged, profile, policies, seeds, policies["greedy"][0]).results
 
-    (name, reference), *others = results.items()
-    cost = reference.mean("cost")
-    assert cost is not None, "every episode has a cost"
-    cells: dict[str, tuple[Cell, str]] = {
-        "episodes": (len(seeds), ""),
-        name: (cost, ".3f"),
-        "its worst device": (find_worst_device_cost(reference) or cost, ".3f"),
-    }
-    for label, arm in others:
-        cells[f"{label}, %"] = (express_in_percent(compute_difference(arm, reference)), "+.1f")
-        if arm.num_trainings > 1:
-            worst_cost = float(arm.average_by_training("cost").max())
-            cells["its worst training, %"] = (100 * (worst_cost / cost - 1), "+.1f")
-    return cells | extra
+    known = on_traces(scenario, given.traces[0])
+    policies = policies_for(known, profile, given.trainings, fine_tune=given.fine_tune)
+    return simulate(judged, profile, policies, seeds, policies["greedy"][0]).results
 
 
 def main() -> None:
@@ -215,18 +190,20 @@ def main() -> None:
         given.scenario,
         given.table and build_table_profile(load_tables(Path(given.table[0]), given.table[1])),
     )
-    for number, row in enumerate(
-        itertools.product(given.devices, given.edges or [4 if given.routings else 1], given.loads)
-    ):
-        cells = compare(ProfiledScenario(fleet(base, *row), profile), given)
-        if not number:
-            table = recorder.start_table(
-                "fleets",
-                "SIMULATED cost of the reference, and the others' above it, with 95 % intervals",
-                {"devices": "", "edges": "", "load": "g"}
-                | {heading: spec for heading, (_, spec) in cells.items()},
-            )
-        table.add(*row, *(cell for cell, _ in cells.values()))
+    table = recorder.start_table(
+        "fleets",
+        "SIMULATED cost of a request, with 95 % intervals",
+        {"devices": "", "edges": "", "load": "g", "policy": "", "cost": ".3f"}
+        | {"on the worst device": ".3f", "above the first policy, %": "+.1f"},
+    )
+    edges = given.edges or [4 if given.routings else 1]
+    for size in itertools.product(given.devices, edges, given.loads):
+        by_policy = compare(ProfiledScenario(fleet(base, *size), profile), given)
+        reference = next(iter(by_policy.values()))
+        for name, results in by_policy.items():
+            above = None if results is reference else compute_difference(results, reference)
+            costs = results.mean("cost"), find_worst_device_cost(results)
+            table.add(*size, name, *costs, express_in_percent(above))
 
 
 if __name__ == "__main__":

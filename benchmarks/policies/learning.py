@@ -1,6 +1,6 @@
-"""PPO and DQN against the tuned queue price in every shipped scenario. SIMULATED.
+"""Learned policies against the tuned queue price in the built-in scenarios. SIMULATED.
 
-Both start from random weights, with the default hyperparameters.
+PPO and DQN start from random weights, with the default hyperparameters.
 
     python -m benchmarks.policies.learning [SCENARIO...] [--seeds 5] [--ray ADDRESS]
 
@@ -20,9 +20,12 @@ import numpy as np
 from matplotlib.axes import Axes
 from matplotlib.figure import Figure
 
-from benchmarks.tables import Recorder
+from benchmarks.tables import Cell, Recorder, estimate_gap
+from drlctl.agents.heuristics.pretrained import make_pretrained_policy
+from drlctl.agents.heuristics.queue_price import QueuePrice
 from drlctl.agents.learned.bundle import load_bundle
 from drlctl.agents.learned.policy import BundlePolicy
+from drlctl.agents.policy import BatchPolicy
 from drlctl.agents.training.configs import CONFIGS
 from drlctl.agents.training.folder import CURVE_NAME, read_curve
 from drlctl.agents.tuning.goal_prices import fix_prices
@@ -39,20 +42,23 @@ NUM_EPISODES, FIRST_EPISODE = 400, 5000
 NUM_COLUMNS = 3
 
 
-def compare(name: str, given: argparse.Namespace, plot: Axes) -> list[float]:
+def compare(name: str, given: argparse.Namespace, plot: Axes) -> list[Cell]:
     """Train and plot in one scenario.
 
-    Returns two cells for each algorithm: the mean over the seeds, and the worst one.
+    Returns the gaps of the untuned heuristic, of the pretrained policy, and of each algorithm.
     """
     scenario, profile = ensure_pair(load_scenario(name))
     decisions = build_action_set_costs(scenario, profile).decisions
     episodes = HeldOut(
         fix_prices(scenario, profile), profile, decisions, given.episodes, first_seed=FIRST_EPISODE
     )
-    tuned = episodes.evaluate_policy(
-        tune_queue_price(scenario, profile, episodes.cost_model), with_job=False
-    ).mean()
-    cells = []
+
+    def play(policy: BatchPolicy) -> np.ndarray:
+        return episodes.evaluate_policy(policy, with_job=False)
+
+    tuned = play(tune_queue_price(scenario, profile, episodes.cost_model))
+    untrained = (QueuePrice(episodes.cost_model), make_pretrained_policy(episodes.cost_model))
+    cells: list[Cell] = [estimate_gap([play(policy)], tuned) for policy in untrained]
     for index, algo in enumerate(given.algos):
         training = Training(
             scenario=scenario, profile=profile, algo=algo, timesteps=given.timesteps
@@ -62,29 +68,19 @@ def compare(name: str, given: argparse.Namespace, plot: Axes) -> list[float]:
                 training, range(given.seeds), given.out / scenario.name / algo, given.ray, progress
             )
 
-        percents = []
-        for trained in results:
-            path = Path(trained.bundle)
-            percents.append(
-                100
-                * (
-                    episodes.evaluate_policy(BundlePolicy(load_bundle(path)), with_job=False).mean()
-                    / tuned
-                    - 1
-                )
-            )
-            curve = read_curve(path.parent / CURVE_NAME)
-            steps, costs = zip(
-                *((point.timesteps / 1000, point.learned_cost) for point in curve), strict=True
-            )
+        bundles = [Path(trained.bundle) for trained in results]
+        costs = [play(BundlePolicy(load_bundle(bundle))) for bundle in bundles]
+        cells.append(estimate_gap(costs, tuned))
+
+        for bundle in bundles:
+            curve = read_curve(bundle.parent / CURVE_NAME)
             plot.plot(
-                steps,
-                costs,
+                [point.timesteps / 1000 for point in curve],
+                [point.learned_cost for point in curve],
                 color=f"C{index}",
                 alpha=0.7,
-                label=None if trained.seed else algo.upper(),
+                label=algo.upper() if bundle == bundles[0] else None,
             )
-        cells += [float(np.mean(percents)), max(percents)]
 
     plot.axhline(
         curve[0].heuristic_cost, color="black", linestyle="--", label="queue price, not tuned"
@@ -112,10 +108,11 @@ def main() -> None:
     given = parser.parse_args()
     num_rows = math.ceil(len(given.scenarios) / NUM_COLUMNS)
     figure = Figure((4 * NUM_COLUMNS, 3 * num_rows), layout="constrained")
-    headings = [f"{algo.upper()}, {of}" for algo in given.algos for of in ("mean", "worst seed")]
+    headings = ["`queue-price`", "pretrained", *map(str.upper, given.algos)]
     table = Recorder().start_table(
         "learning",
-        "SIMULATED cost of the requests above that of the tuned heuristic, in percent",
+        f"SIMULATED cost above that of `queue-price-tuned` in {given.episodes} episodes, with"
+        f" {given.seeds} trainings of each algorithm, in percent, with 95 % intervals",
         {"scenario": ""} | dict.fromkeys(headings, "+.1f"),
     )
     for number, name in enumerate(given.scenarios, start=1):

@@ -20,9 +20,10 @@ from drlctl.experiments.results.columns import Results
 from drlctl.experiments.results.difference import compute_difference
 
 SCENARIOS = ("calm", "congested", "cellular", "outages", "grocery", "grocery-private")
-TUNED, UNTUNED = "queue-price-tuned", "queue-price"
+TUNED = "queue-price-tuned"
 POLICIES = (
     "pretrained",
+    "queue-price",
     "edgent-extended",
     "offload-unless-full",
     "neurosurgeon-extended",
@@ -35,7 +36,7 @@ POLICIES = (
 
 def simulate_policies(name: str, num_episodes: int) -> Mapping[str, Results]:
     scenario, profile = resolve(name, None)
-    contenders = Contenders((TUNED, UNTUNED, *POLICIES))
+    contenders = Contenders((TUNED, *POLICIES))
     comparison = Comparison(adapt_for_evaluation(scenario), profile, contenders)
     return SimulatorRunner(num_episodes).simulate(comparison).results
 
@@ -66,19 +67,6 @@ def main() -> None:
     for policy in POLICIES:
         gaps = [compute_gap_percent(results, policy) for results in by_scenario.values()]
         table.add(f"`{policy}`", *gaps)
-
-    table = recorder.start_table(
-        "pretrained-shipped",
-        f"SIMULATED cost of the pretrained policy above that of a heuristic in {given.episodes}"
-        " episodes, in percent, with 95 % intervals",
-        {"scenario": "", f"against `{UNTUNED}`": "+.1f", f"against `{TUNED}`": "+.1f"},
-    )
-    for name, results in by_scenario.items():
-        differences = [
-            compute_difference(results["pretrained"], results[heuristic])
-            for heuristic in (UNTUNED, TUNED)
-        ]
-        table.add(name, *map(express_in_percent, differences))
 
 
 if __name__ == "__main__":

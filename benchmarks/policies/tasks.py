@@ -26,9 +26,8 @@ from stable_baselines3.common.callbacks import BaseCallback
 from stable_baselines3.common.vec_env import VecNormalize
 
 import drlctl
-from benchmarks.tables import Cell, Interval, Journal, Recorder
+from benchmarks.tables import Cell, Journal, Recorder, estimate_gap
 from drlctl.envs.tasks import TASKS
-from drlctl.experiments.results.stats import estimate_saving
 from drlctl.experiments.spread import Part, spread
 from drlctl.runtime.console.output import ProgressLine
 from drlctl.runtime.host.progress import Progress
@@ -146,21 +145,6 @@ def compute_gap_percent(costs: Any, baselines: TaskBaselines) -> float:
     return float(100 * (np.mean(costs) / baselines.reference.mean() - 1))
 
 
-def estimate_gap(costs_by_seed: np.ndarray, baselines: TaskBaselines) -> Interval:
-    """The gap of costs [seeds, episodes], with a 95 % interval.
-
-    The interval covers both the episodes and the training seeds.
-    """
-    saving = estimate_saving(
-        list(costs_by_seed.mean(axis=0)[:, None]),
-        list(baselines.reference[:, None]),
-        [costs_by_seed.mean(axis=1)],
-    )
-    assert saving is not None, "the costs of tasks are positive"
-    gap = -saving
-    return Interval(100 * gap.mean, 100 * gap.low, 100 * gap.high)
-
-
 def make_row(curves: dict[str, list[Curve]], baselines: TaskBaselines) -> dict[str, Cell]:
     """The cells of a task, by their headings."""
     first_algo, first_curves = next(iter(curves.items()))
@@ -171,9 +155,8 @@ def make_row(curves: dict[str, list[Curve]], baselines: TaskBaselines) -> dict[s
         f"untrained {first_algo.upper()}": compute_gap_percent(untrained, baselines),
     }
     for algo, of_seeds in curves.items():
-        cells[algo.upper()] = estimate_gap(
-            np.array([curve[-1]["costs"] for curve in of_seeds]), baselines
-        )
+        last_costs = [curve[-1]["costs"] for curve in of_seeds]
+        cells[algo.upper()] = estimate_gap(last_costs, baselines.reference)
     return cells
 
 

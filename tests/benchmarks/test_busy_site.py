@@ -13,13 +13,7 @@ import pytest
 from benchmarks.network.namespaces import why_impossible
 from benchmarks.serving.busy_site.play import Played, Reply, score_prediction
 from benchmarks.serving.busy_site.results import SiteRun, print_targets, print_verdict
-from benchmarks.serving.busy_site.situations import (
-    TEN_ROWS,
-    Arrival,
-    Fault,
-    Situation,
-    compute_bound,
-)
+from benchmarks.serving.busy_site.situations import Arrival, Fault, Situation, compute_bound
 from benchmarks.serving.busy_site.tables import write_tables
 from benchmarks.tables import PUBLISHED, Margin, Recorder, read_table
 from tests.support.models.onnx_files import COLOURS, EYE, paint, write
@@ -117,7 +111,7 @@ def test_the_tables_pair_the_seeds_and_can_replace_the_published_ones(
     runs = [
         make_run(system, row, count, seed)
         for system in counts
-        for row in TEN_ROWS
+        for row in ("quiet", "over")
         for seed, count in enumerate(counts[system])
     ]
     runs[0].predicted, runs[0].commit = 65.0, "0123456789"
@@ -125,12 +119,15 @@ def test_the_tables_pair_the_seeds_and_can_replace_the_published_ones(
 
     tables = {path.stem: read_table(path) for path in tmp_path.rglob("*.json")}
     exact = tables["load-balancer"]
-    assert exact.rows[0] == ["quiet", 3, 60, 70, Margin(-10, pytest.approx(43.0, abs=0.1))]
-    assert exact.rows[-1] == ["mean", None, 60, 70, -10]
-    assert tables["drlctl-degrade"].rows[-1][1:5] == [100, 80, 100, 80]
-    assert tables["predictions"].rows == [["quiet", 60, 65]]
+    lead = Margin(-10, pytest.approx(43.0, abs=0.1))
+    assert exact.rows == [
+        ["quiet", 3, 70, 60, lead, 65],
+        ["lasting overload", 16, 70, 60, lead, None],
+        ["mean", None, 70, 60, -10, None],
+    ]
+    assert tables["drlctl-degrade"].rows[-1][:5] == ["mean", 80, 100, 80, 100]
     assert "reuses runs of other commits: 01234567" in exact.provenance.note
-    for name in ("load-balancer", "drlctl-degrade", "predictions"):
+    for name in ("load-balancer", "drlctl-degrade"):
         assert tables[name].columns == read_table(PUBLISHED / f"{name}.json").columns
 
 

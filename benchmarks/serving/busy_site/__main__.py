@@ -76,8 +76,7 @@ def read_arguments() -> argparse.Namespace:
         "photos",
         type=Path,
         help=(
-            "about 1,200 photographs; for true labels, in folders that are named by their class"
-            " numbers"
+            "1,000 photographs; for true labels, in folders that are named by their class numbers"
         ),
     )
     parser.add_argument(

@@ -31,10 +31,13 @@ from drlctl.runtime.media.images import find_all_images
 IMAGES = {
     "small": (600, 256, 85),
     "large": (200, 768, 80),
-    "scenes": (300, 256, 85),
     "examples": (100, 256, 85),
+    "scenes": (300, 256, 85),
 }
-"""Folder -> the number of its images, their side and their JPEG quality."""
+"""Folder -> the number of its images, their side and their JPEG quality.
+
+In this order, 1,000 photographs suffice for no model to get an example as a request.
+"""
 PREPROCESSING = "--samples examples --fit stretch --interpolation bilinear"
 OPTIONS = {
     "classifier": f"{PREPROCESSING} --preprocess imagenet",
@@ -75,7 +78,7 @@ def write_certificate(work: Path) -> None:
 
 
 def write_images(work: Path, photos: Path) -> None:
-    """The folders share photographs only if there are too few.
+    """Fill the folders in turn, and begin again with the first photograph if there are too few.
 
     A photograph in a folder that is named by a number has that label.
     """

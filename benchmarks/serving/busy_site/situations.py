@@ -175,8 +175,6 @@ SITUATIONS = {
     "large-bursts": Situation(12, 10, Tuning(8, 2, 350), burst=30),
     "private": Situation(15, 8, max_similarity=0.99),
 }
-TEN_ROWS = tuple(SITUATIONS)[:10]
-"""The rows over which graceful degradation is averaged."""
 
 
 @cache

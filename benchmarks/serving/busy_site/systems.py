@@ -35,8 +35,8 @@ ON_OVERFLOW = 8
 """The one configuration of the HAProxy that overflows.
 
 It uses the full model on the servers, a cheap one on the device, and then so many requests for a
-cheap one on the first server. A queueing model chose these limits and the variants, over the ten
-rows and 2x.
+cheap one on the first server. A queueing model chose these limits and the variants, over the
+first ten situations and 2x.
 """
 CHEAP_FILES = {
     "haproxy-overflow": {"server": "int8-160", "device": "int8-128"},

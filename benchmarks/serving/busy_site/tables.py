@@ -9,7 +9,7 @@ from statistics import fmean
 from msgspec.structs import replace
 
 from benchmarks.serving.busy_site.results import SiteRun, compute_margin, pair_runs
-from benchmarks.serving.busy_site.situations import SITUATIONS, TEN_ROWS
+from benchmarks.serving.busy_site.situations import SITUATIONS
 from benchmarks.serving.busy_site.systems import DEGRADING, SYSTEMS
 from benchmarks.tables import Cell, Margin, Recorder
 
@@ -53,7 +53,6 @@ def write_tables(recorder: Recorder, runs: Sequence[SiteRun]) -> None:
     write_load_balancer(recorder, runs)
     for system, rival in DEGRADING.items():
         write_degradation(recorder, runs, system, rival)
-    write_predictions(recorder, runs)
 
 
 def summarise(values: Sequence[float]) -> Cell:
@@ -117,8 +116,9 @@ def write_by_system(
 
 
 def average_each_side(pairs: Pairs, measure: Measure) -> list[float]:
-    """The means of drlctl and of its rival."""
-    return [fmean(map(measure, side)) for side in zip(*pairs, strict=True)]
+    """The means of the rival and of drlctl."""
+    own, rival = zip(*pairs, strict=True)
+    return [fmean(map(measure, rival)), fmean(map(measure, own))]
 
 
 def list_leads(pairs: Pairs, measure: Measure) -> list[float]:
@@ -126,67 +126,46 @@ def list_leads(pairs: Pairs, measure: Measure) -> list[float]:
 
 
 def write_load_balancer(recorder: Recorder, runs: Sequence[SiteRun]) -> None:
-    """Compare drlctl with the HAProxy that is tuned for each situation."""
+    """Compare drlctl with the HAProxy that is tuned for each situation, and with its prediction."""
     if not (pairs := pair_runs(runs, "drlctl", "haproxy-tuned")):
         return
     table = recorder.start_table(
         "load-balancer",
         "Requests that got the full model's prediction on time, in percent, with 95 % intervals",
-        {"situation": "", "requests a second": ".2g"}
-        | {"drlctl": ".1f", "HAProxy": ".1f", "difference": "+.1f"},
+        {"situation": "", "requests a second": ".2g", "HAProxy": ".1f", "drlctl": ".1f"}
+        | {"drlctl's lead": "+.1f", "drlctl, as predicted": ".1f"},
     )
     means = []
     for situation in filter(pairs.__contains__, SITUATIONS):
-        means.append(average_each_side(pairs[situation], SiteRun.count_correct))
-        lead = summarise(list_leads(pairs[situation], SiteRun.count_correct))
+        both = pairs[situation]
+        means.append(average_each_side(both, SiteRun.count_correct))
+        lead = summarise(list_leads(both, SiteRun.count_correct))
+        predicted = next((own.predicted for own, _ in both if own.predicted is not None), None)
         rate_per_s = SITUATIONS[situation].rate_per_s
-        table.add(LABELS.get(situation, situation), rate_per_s, *means[-1], lead)
+        table.add(LABELS.get(situation, situation), rate_per_s, *means[-1], lead, predicted)
 
-    own, rival = map(fmean, zip(*means, strict=True))
-    table.add("mean", None, own, rival, own - rival)
+    rival, own = map(fmean, zip(*means, strict=True))
+    table.add("mean", None, rival, own, own - rival, None)
 
 
 def write_degradation(recorder: Recorder, runs: Sequence[SiteRun], system: str, rival: str) -> None:
     """Compare a site that degrades with the HAProxy that has the same variants."""
     if not (pairs := pair_runs(runs, system, rival)):
         return
-    headings = [f"{share}: {side}" for share in SHARES for side in ("drlctl", "HAProxy")]
+    full_accuracy = fmean(own.find_full_accuracy() for both in pairs.values() for own, _ in both)
+    headings = [f"{share}: {side}" for share in SHARES for side in ("HAProxy", "drlctl")]
     table = recorder.start_table(
         system,
-        "Percent of all requests, with 95 % intervals",
-        dict.fromkeys(["situation", *headings, "the full model's accuracy"], ".1f")
-        | {"lead in goodput": "+.1f"},
+        f"Percent of all requests, with 95 % intervals; the full model is correct for"
+        f" {full_accuracy:.1f} %",
+        dict.fromkeys(["situation", *headings], ".1f") | {"drlctl's lead in goodput": "+.1f"},
     )
-    means: dict[str, list[float]] = {}
-    leads: dict[str, list[float]] = {}
+    rows = []
     for situation in filter(pairs.__contains__, SITUATIONS):
         both = pairs[situation]
         shares = [mean for measure in SHARES.values() for mean in average_each_side(both, measure)]
-        means[situation] = [*shares, fmean(own.find_full_accuracy() for own, _ in both)]
-        leads[situation] = list_leads(both, SiteRun.find_goodput)
-        table.add(LABELS.get(situation, situation), *means[situation], summarise(leads[situation]))
+        leads = list_leads(both, SiteRun.find_goodput)
+        rows.append([*shares, fmean(leads)])
+        table.add(LABELS.get(situation, situation), *shares, summarise(leads))
 
-    if means.keys() >= set(TEN_ROWS):
-        columns = zip(*(means[row] for row in TEN_ROWS), strict=True)
-        mean_lead = fmean(fmean(leads[row]) for row in TEN_ROWS)
-        table.add("mean of the first ten", *map(fmean, columns), mean_lead)
-
-
-def write_predictions(recorder: Recorder, runs: Sequence[SiteRun]) -> None:
-    """Compare what `evaluate --site` expected with the runs from which it predicted."""
-    predicted = {
-        run.situation: run.predicted
-        for run in runs
-        if run.system == "drlctl" and run.predicted is not None
-    }
-    if not predicted:
-        return
-    table = recorder.start_table(
-        "predictions",
-        "Requests on time, in percent",
-        {"situation": "", "live": ".1f", "predicted by `evaluate --site`": ".1f"},
-    )
-    for situation in filter(predicted.__contains__, SITUATIONS):
-        row = [run for run in runs if (run.system, run.situation) == ("drlctl", situation)]
-        live = fmean(run.count_on_time() for run in row)
-        table.add(LABELS.get(situation, situation), live, predicted[situation])
+    table.add("mean", *map(fmean, zip(*rows, strict=True)))
