@@ -23,7 +23,6 @@ from collections.abc import Iterator
 from contextlib import ExitStack
 from functools import partial
 from pathlib import Path
-from statistics import median
 
 import msgspec
 
@@ -38,7 +37,7 @@ from benchmarks.serving.busy_site.inputs import (
 from benchmarks.serving.busy_site.machines import Machines
 from benchmarks.serving.busy_site.play import play
 from benchmarks.serving.busy_site.plots import plot_goodput
-from benchmarks.serving.busy_site.quotas import time_probe
+from benchmarks.serving.busy_site.quotas import time_slow_probe
 from benchmarks.serving.busy_site.results import SiteRun, print_targets, print_verdict, read_runs
 from benchmarks.serving.busy_site.situations import SERVER_S, SITUATIONS, compute_bound
 from benchmarks.serving.busy_site.systems import (
@@ -56,10 +55,7 @@ from drlctl.runtime.artifacts.manifest import load_manifest
 TRAINING = ("quiet", "near", "over")
 """The situations whose records `drlctl-trained` learns from, with the seed 0."""
 HEADROOM = 1.15
-"""A whole core should be so much faster than the first server.
-
-The quotas can then make up for the core's slow phases.
-"""
+"""A core in a slow phase should still be so much faster than the first server."""
 
 
 def read_arguments() -> argparse.Namespace:
@@ -132,7 +128,7 @@ def choose_stretch(work: Path) -> float:
     """
     kept = work / "stretch"
     if not kept.exists():
-        host_s = count_probes(work, "classifier") * median(time_probe() for _ in range(1000))
+        host_s = count_probes(work, "classifier") * time_slow_probe()
         kept.write_text(f"{max(1, HEADROOM * host_s / SERVER_S):.2f}")
     return float(kept.read_text())
 
@@ -230,7 +226,7 @@ def main() -> None:
 
     if "private" in given.situations:
         measure_privacy(work)
-    stretch = choose_stretch(work)
+    stretch = 1.0 if given.short else choose_stretch(work)
     print(
         f"All times last {stretch:g} times as long on this host.  Latencies are given without that"
         " factor."

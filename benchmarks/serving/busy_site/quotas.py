@@ -32,6 +32,8 @@ The reason is that the kernel forgives a group's excess whenever the group gets 
 """
 MAX_SLOW_PROBES = 30
 """Consecutive probes for which a core may be too slow without a warning."""
+NUM_TRIAL_PROBES = 300
+"""These last half a minute, and so meet the slow phases of a core."""
 PROBE = """<ir_version: 8, opset_import: ["": 17]>
 probe (float[1, 64, 14, 14] x) => (float[1, 64, 14, 14] y) {
     y = Conv<pads = [1, 1, 1, 1]>(x, kernel)
@@ -61,6 +63,15 @@ def time_probe() -> float:
             1:
         ]
     )
+
+
+def time_slow_probe() -> float:
+    """The time that the probe exceeds in a twentieth of NUM_TRIAL_PROBES runs, in seconds."""
+    times_s = []
+    for _ in range(NUM_TRIAL_PROBES):
+        times_s.append(time_probe())
+        time.sleep(PROBE_EVERY_S)
+    return float(np.quantile(times_s, 0.95))
 
 
 def set_quota(group: Path, share: float) -> None:
