@@ -52,7 +52,7 @@ _HINTS: tuple[tuple[type[DrlctlError], str], ...] = (
         ),
     ),
     (InvalidBundle, "`drlctl train SCENARIO` makes a bundle for this scenario"),
-    (InvalidModel, "docs/start/add-a-model.md lists what a network needs to be partitioned"),
+    (InvalidModel, "docs/start/add-a-model.md says which models drlctl takes, and how to add them"),
     (
         MissingExtra,
         (

@@ -147,7 +147,9 @@ def external_files(path: Path) -> set[str]:
     try:
         model = onnx.load(path, format="protobuf", load_external_data=False)
     except Exception as exc:  # exceptions of the file system and of protobuf have no common base
-        raise InvalidModel(f"{path} is not an ONNX file: {exc}") from exc
+        raise InvalidModel(
+            f"{path} is not an ONNX file, or not a whole one: {exc}; download or export it again"
+        ) from exc
 
     return {
         entry.value
