@@ -188,7 +188,7 @@ def run_systems(
         if seed == given.seeds[0]:
             site.forget_requests()
         done = run(name, site, row, seed)
-        if given.predict and seed == given.seeds[-1]:
+        if given.predict and name == "drlctl" and seed == given.seeds[-1]:
             done.predicted = site.predict()
         return done
 
