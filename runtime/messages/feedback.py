@@ -261,8 +261,7 @@ class DeviceReport(Tagged, kw_only=True):
     """From the policies in use, the worst first."""
     goals: GoalViews = ()
     num_omitted: Count = 0
-    """Number of earlier requests that were left out of all reports because of the traffic budget.
-    """
+    """Number of requests that were left out since the last report with any, to save traffic."""
     condition: Condition = Condition()
     rate_per_s: Amount = 0.0
     """The recent arrival rate, including requests that reports leave out."""

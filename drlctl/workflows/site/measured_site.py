@@ -63,6 +63,7 @@ from drlctl.site.releases import ReleaseFolder
 from drlctl.site.site_config import read_limits, read_site_scenario
 from drlctl.workflows.site.recorded_scenario import (
     Timeline,
+    count_reported,
     leave_out_reuse,
     replay_arrivals,
     replay_topology,
@@ -331,11 +332,14 @@ def _choose_devices(recorded: Sequence[Timeline], notices: list[str]) -> list[Ti
             request.observation.nodes[1].reachable and {"device", "edge"} <= request.speeds.keys()
         )
 
-    devices = [one for one in recorded if sum(map(has_choice, one.requests)) >= FEWEST_OF_DEVICE]
-    if sum(len(one.requests) for one in devices) < FEWEST_REQUESTS:
+    devices = [
+        one
+        for one in recorded
+        if count_reported(filter(has_choice, one.requests)) >= FEWEST_OF_DEVICE
+    ]
+    if sum(count_reported(one.requests) for one in devices) < FEWEST_REQUESTS:
         return []
-    # One pause does not make a device quiet.
-    gaps_s = {one: fmean(sorted(one.gaps_s)[:-1]) for one in devices}
+    gaps_s = {one: one.find_usual_gap_s() for one in devices}
     chosen = [one for one in devices if gaps_s[one] <= QUIET_FACTOR * median_low(gaps_s.values())]
     notices += [
         f"left out: device {one.name} has too few requests, and counts only as load"
@@ -472,8 +476,11 @@ def _describe(
     lines += derive_hardware(scenario, profile).describe()
     for device in devices:
         if workload.arrivals and (link := trace_uplink([device])):
+            num_reported = count_reported(device.requests)
+            num_omitted = len(device.requests) - num_reported
+            sampled = f" that stand in for {num_omitted} more" if num_omitted else ""
             lines.append(
-                f"{device.name}: {len(device.requests)} recorded requests,"
+                f"{device.name}: {num_reported} recorded requests{sampled},"
                 f" {1 / device.gaps_s.mean():.3g} a second;"
                 f" {fmean(one.ended.status == 'ok' for one in device.requests):.1%} on time;"
                 f" without a server for {link.outage_share:.1%} of the time"

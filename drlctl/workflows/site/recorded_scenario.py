@@ -3,7 +3,7 @@
 It has the site's devices and edges, and traces of their arrivals and links.
 
 A `Timeline` holds the requests of one device. From the timelines, `fit_site_scenario`
-(training/measured_site.py) gets the workload with `replay_arrivals`, and the nodes and links with
+(measured_site.py) gets the workload with `replay_arrivals`, and the nodes and links with
 `replay_topology`. `keep_scenario` saves a scenario with its profile.
 
 Any device can report anything, so each figure is held within the limits of a scenario.
@@ -15,7 +15,7 @@ import hashlib
 import re
 import shutil
 from collections import Counter
-from collections.abc import Callable, Collection, Sequence
+from collections.abc import Callable, Collection, Iterable, Sequence
 from pathlib import Path
 from statistics import median, median_low
 from typing import NamedTuple
@@ -61,6 +61,8 @@ NUM_LATEST = 50
 
 The owner may have changed those lately.
 """
+MOST_STAND_INS = 10_000
+"""Limit for the stand-ins of a device. Beyond it, its sampled periods are shortened alike."""
 FASTEST_BYTES_PER_S = 1e11
 LONGEST_DELAY_S = 9.0
 OWN_LINK_RATIO = 2.0
@@ -72,13 +74,25 @@ OWN_LINK_OUTAGE = 0.01
 def _sort_by_time(
     requests: Sequence[Recorded], at_s: np.ndarray
 ) -> tuple[list[Recorded], np.ndarray]:
-    """The R requests in the order of these times, and the R - 1 gaps between them.
+    """The R requests in the order of these times, with stand-ins, and the R - 1 gaps between them.
 
-    Requests that were not reported divide a gap.
+    A reported request stands in for those that were omitted before it, and they divide its gap.
     """
-    ordered = [requests[index] for index in at_s.argsort()]
-    num_gaps = [1 + request.num_omitted for request in ordered[1:]]
-    return ordered, (np.diff(np.sort(at_s)) / num_gaps).clip(SHORTEST_GAP_S, LONGEST_GAP_S)
+    first, *later = (requests[index] for index in at_s.argsort())
+    num_omitted = np.array([request.num_omitted for request in later], float)
+    gaps_s = (np.diff(np.sort(at_s)) / (1 + num_omitted)).clip(SHORTEST_GAP_S, LONGEST_GAP_S)
+    kept_share = MOST_STAND_INS / max(MOST_STAND_INS, num_omitted.sum())
+    num_stand_ins = (kept_share * num_omitted).astype(int)
+
+    ordered = [replace(first, num_omitted=0)]
+    for request, number in zip(later, num_stand_ins.tolist(), strict=True):
+        ordered += [replace(request, num_omitted=number)] * (1 + number)
+    return ordered, np.repeat(gaps_s, 1 + num_stand_ins)
+
+
+def count_reported(requests: Iterable[Recorded]) -> int:
+    """The number of some requests of timelines, without their stand-ins."""
+    return round(sum(1 / (1 + request.num_omitted) for request in requests))
 
 
 def is_served(request: Recorded) -> bool:
@@ -87,7 +101,11 @@ def is_served(request: Recorded) -> bool:
 
 
 class Timeline:
-    """The requests of one device in the order of their arrival. There must be at least two."""
+    """The requests of one device in the order of their arrival. There must be at least two.
+
+    On a full link, a device reports only a sample. So that such a period keeps its length and its
+    weight, a request appears once more for each that was omitted before it.
+    """
 
     def __init__(self, requests: Sequence[Recorded]) -> None:
         # A stalled link delays reports, so only the device's own clock has the true gaps. That
@@ -108,6 +126,11 @@ class Timeline:
 
         A request that arrives during an outage may be decided only after it.
         """
+
+    def find_usual_gap_s(self) -> float:
+        """The mean gap, without the longest pause."""
+        after_pause = self.requests[1 + self.gaps_s.argmax()]
+        return float(np.sort(self.gaps_s)[: -1 - after_pause.num_omitted].mean())
 
     def find_slowdown(self, tier: str) -> float:
         """The median slowdown of the device, or of its home edge."""

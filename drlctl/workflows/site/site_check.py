@@ -31,6 +31,7 @@ from drlctl.runtime.host.progress import Progress, divide_progress
 from drlctl.runtime.profiling.reproduction import ADVICE, Reproduction, forbids_verdict
 from drlctl.site.releases import ReleaseFolder
 from drlctl.workflows.site.measured_site import MeasuredSite
+from drlctl.workflows.site.recorded_scenario import count_reported
 
 FIRST_SEED = 970_000
 """Seed of the first episode. No training, tuning or evaluation uses these episodes."""
@@ -111,7 +112,8 @@ def _measure_reproduction(
     """
     progress(STEP, 0.0)
     periods = _list_periods(site, own_policies)
-    ended = [request.ended for period in periods for request in period.requests]
+    requests = [request for period in periods for request in period.requests]
+    ended = [request.ended for request in requests]
     if 2 * len(ended) < sum(len(device.requests) for device in site.devices):
         return None
 
@@ -125,11 +127,14 @@ def _measure_reproduction(
     is_on_time = np.array([one.status == "ok" for one in ended])
     deadlines_s = np.array([one.deadline_s for one in ended])
     recorded_s = np.where(is_on_time, [one.latency_s for one in ended], deadlines_s)
+    # A request and its stand-ins are one observation, with the weight of them all.
+    weights = np.array([1 + request.num_omitted for request in requests])
+    recorded_variance = weights @ (is_on_time - is_on_time.mean()) ** 2 / len(ended) ** 2
     return Reproduction(
-        num_requests=len(ended),
+        num_requests=count_reported(requests),
         recorded_on_time_fraction=float(is_on_time.mean()),
         simulated_on_time_fraction=float(shares @ on_time_fractions),
-        sampling_error=2 * math.sqrt(is_on_time.var() / len(ended) + shares**2 @ variances),
+        sampling_error=2 * math.sqrt(recorded_variance + shares**2 @ variances),
         recorded_latency_s=float(recorded_s.mean()),
         simulated_latency_s=float(shares @ latencies_s),
         deadline_s=float(deadlines_s.mean()),

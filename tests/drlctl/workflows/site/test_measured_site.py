@@ -132,6 +132,26 @@ def test_the_check_simulates_the_policy_and_the_load_of_the_recording(
 
 
 @pytest.mark.long
+def test_the_check_weighs_a_sample_by_the_requests_that_it_stands_for(
+    digits_model: Path, tmp_path: Path
+) -> None:
+    """Ten late requests stand for 360, so three quarters were late."""
+    prepare_site(tmp_path)
+    publish(tmp_path, [digits_model], settings=["evaluation.num_requests=20"])
+    record_requests(tmp_path, digits_model)
+    (last,) = (one.requests[-1] for one in read_timelines(tmp_path) if one.name == "busy")
+    late = replace(last, ended=replace(last.ended, status="late"), num_omitted=35)
+    with closing(Recorder(get_measured_dir(tmp_path))) as recorder:
+        recorder.add([replace(late, at_s=last.at_s + 2 * number) for number in range(1, 11)])
+        until(lambda: sum(len(one.requests) for one in read_timelines(tmp_path)) == 720)
+
+    check = measure_site(str(tmp_path), "", None).pair.profile.reproduction
+
+    assert (check.num_requests, check.recorded_on_time_fraction) == (130, 0.25)
+    assert check.has_failed
+
+
+@pytest.mark.long
 def test_the_slo_is_soft_unless_the_requests_have_deadlines_of_their_own(
     digits_model: Path, tmp_path: Path
 ) -> None:
@@ -245,7 +265,9 @@ def test_wrong_options_are_named(
     assert (done.returncode, text in done.stderr) == (code, True), done.stderr
 
 
-def test_a_device_that_goes_on_after_a_pause_is_not_quiet() -> None:
-    burst_s = np.arange(60) * 0.01
-    devices = [Timeline(requests_at(burst_s)), Timeline(requests_at(np.append(burst_s, 40.0)))]
+@pytest.mark.parametrize("num_omitted", [0, 30])
+def test_a_device_that_goes_on_after_a_pause_is_not_quiet(num_omitted: int) -> None:
+    burst = requests_at(np.arange(60) * 0.01)
+    later = replace(burst[0], at_s=40.0, num_omitted=num_omitted)
+    devices = [Timeline(burst), Timeline([*burst, later])]
     assert _choose_devices(devices, []) == devices

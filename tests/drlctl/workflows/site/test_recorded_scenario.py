@@ -24,7 +24,9 @@ from drlctl.runtime.profiling.reference import build_manifest_profile
 from drlctl.runtime.transport.link_rates import FLOOR_BYTES_PER_S, draw_trace
 from drlctl.workflows.environments import make_sim
 from drlctl.workflows.site.recorded_scenario import (
+    MOST_STAND_INS,
     Timeline,
+    count_reported,
     keep_scenario,
     replay_arrivals,
     replay_topology,
@@ -61,6 +63,32 @@ def find_outage_share(link: LinkConfig | None) -> float:
 
 def draw_gaps_s(profiled: ProfiledScenario, device: int = 0) -> np.ndarray:
     return np.diff(draw_requests(profiled.scenario.workload, 1, 1, device).arrival_s)
+
+
+def sample_burst(num_omitted: int) -> list[Recorded]:
+    """A request a second, and from 9 s on, one late request in each report, every 2 s."""
+    burst = [
+        replace(one, num_omitted=num_omitted, ended=replace(one.ended, status="late"))
+        for one in requests_at(range(11, 31, 2))
+    ]
+    return [*requests_at(range(10)), *burst]
+
+
+def test_a_sampled_overload_keeps_its_length_its_rate_and_its_weight(tmp_path: Path) -> None:
+    workload = measure(tmp_path, sample_burst(79)).scenario.workload
+    times_s = np.loadtxt(workload.arrivals, delimiter=",", skiprows=1)[:, 0]
+    assert times_s == pytest.approx([*range(9), *np.linspace(9, 29, 801)])
+
+    timeline = Timeline(sample_burst(79))
+    assert sum(one.ended.status == "late" for one in timeline.requests) == 800
+    assert count_reported(timeline.requests) == 20
+    assert trace_uplink([timeline]).traces[0]["t"][-1] > 20
+
+
+def test_a_device_cannot_fill_the_memory_with_omitted_requests() -> None:
+    timeline = Timeline(sample_burst(2**62))
+    assert len(timeline.requests) == len(timeline.gaps_s) + 1 <= 20 + MOST_STAND_INS
+    assert count_reported(timeline.requests) == 20
 
 
 def test_the_scenario_has_the_link_and_the_regular_arrivals_that_were_seen(tmp_path: Path) -> None:
