@@ -3,7 +3,8 @@
 The device's safety net (runtime/core/reserve.py) then answers with a backup. So a decision's *loss*
 is the expected error of the response that the client will get, beyond that of the full model. The
 device's time after the next arrival adds its price, as in the net's own choice of a backup, and so
-does the time on an uplink that cannot carry all requests.
+does the time on an uplink that cannot carry all requests. A server that can hardly take them all
+must also keep time for the next ones.
 
 All arrays are [D, N], for D decisions and N requests. R of the decisions stay on the device.
 """
@@ -15,8 +16,10 @@ from typing import NamedTuple
 import numpy as np
 import numpy.typing as npt
 
+from drlctl.envs.cost.degradation import FOLLOWING_SHARE
 from drlctl.envs.cost.latency import Inputs
 from drlctl.envs.cost.model import CostModel
+from drlctl.envs.cost.throughput import Occupancy
 from drlctl.envs.cost.timeline import Timeline
 from drlctl.envs.observation_batch import FloatArray
 from drlctl.runtime.core.reserve import (
@@ -84,6 +87,7 @@ class Insurance:
         has_stages = np.array([[decision.cuts[0] > 0] for decision in cost_model.decisions])
         self._is_partitioned = has_stages & ~self._is_local
         self._load_factor = cost_model.cores("device").load_factor
+        self._occupancy = Occupancy(cost_model)
 
     def can_back_up(self, possible: Mask) -> Mask:
         """Find the requests for which a `possible` decision stays on the device, [N].
@@ -210,11 +214,23 @@ class Insurance:
         # The request waits for the uplink only as long as it does not wait for the device.
         for_link_s = np.maximum(times.uplink_wait_s - (ready_s - device_s), 0.0)
         certain_s = times.latency_s - times.sending_s - np.minimum(for_link_s, times.wait_s)
-        usable_s = (1 - DELIVERY_SHARE) * state.deadline_s
+        usable_s = (1 - DELIVERY_SHARE) * state.deadline_s - self._find_following_s(state, times)
         available_s = np.maximum(usable_s - certain_s, _TINY_S)
         share = np.minimum(link_s / available_s, _HOPELESS)
         chance: FloatArray = (certain_s < usable_s) / (1 + share ** (1 / LATENCY_SPREAD))
         return chance
+
+    def _find_following_s(self, state: Inputs, times: Latencies) -> FloatArray:
+        """Compute the time that a busy server must keep for the requests that arrive meanwhile.
+
+        Without it, offloads would fill the server's queue up to their deadlines, and a burst would
+        then need more backups than the device can compute.
+        """
+        edge_s, cloud_s = (self._occupancy.find_load_s(tier, state) for tier in ("edge", "cloud"))
+        load = np.maximum(edge_s, cloud_s) * state["arrival_rate_per_s"]
+        scarcity = np.clip((load - FREE_LOAD) / (1 - FREE_LOAD), 0.0, 1.0)
+        following_s: FloatArray = FOLLOWING_SHARE * load * (state["waited_s"] + times.wait_s)
+        return scarcity * following_s
 
 
 def find_best(loss: FloatArray, among: Mask) -> Mask:

@@ -281,6 +281,30 @@ def test_without_spare_time_a_partition_stays_usable_if_it_is_lighter_than_the_b
     assert np.isfinite(loss[:, 0]).tolist() == [True, True, False]
 
 
+@pytest.mark.parametrize(("load", "is_usable"), [(0.4, True), (1.2, False)])
+def test_an_insured_request_leaves_a_busy_server_time_for_the_next_ones(
+    load: float, is_usable: bool
+) -> None:
+    """The full model would be on time after a long wait, but only int8 lets the queue shrink."""
+    offloads = [replace(each, cuts=(0, 3)) for each in (EXACT, INT8)]
+    every = build_all_decisions(build_manifest_profile(LADDER), scenario_of([DEGRADE]))
+    model = every.restrict([*offloads, replace(EXACT, variant="pruned", cuts=(3, 3))])
+    edge_s = model.mean("edge_s")[:, None]
+    rate_per_s = load / (edge_s[0, 0] * model.cores("edge").load_factor)
+    state = Inputs(1, np.float64)
+    observation = make_observation(deadline_s=1.0, arrival_rate_per_s=rate_per_s)
+    state.fill(RawState.from_observation(observation), model)
+    state.mean_gap_s = np.array([1 / rate_per_s])
+    reserve = np.array([[JOB_S / 5], [0.9]])
+
+    wait_s = 0.7 * (edge_s > 0)
+    times = Latencies(
+        model.mean("device_s")[:, None], wait_s + edge_s, wait_s, *np.zeros((3, 3, 1))
+    )
+    loss = Insurance(model).assess(state, reserve, np.ones((3, 1), bool), times).loss
+    assert np.isfinite(loss[:, 0]).tolist() == [is_usable, True, True]
+
+
 @pytest.mark.parametrize(
     ("decoding_s", "size", "variant"),
     [
