@@ -283,7 +283,7 @@ def test_without_spare_time_a_partition_stays_usable_if_it_is_lighter_than_the_b
 
 @pytest.mark.parametrize(("load", "is_usable"), [(0.4, True), (1.2, False)])
 def test_an_insured_request_leaves_a_busy_server_time_for_the_next_ones(
-    load: float, is_usable: bool
+    load: float, *, is_usable: bool
 ) -> None:
     """The full model would be on time after a long wait, but only int8 lets the queue shrink."""
     offloads = [replace(each, cuts=(0, 3)) for each in (EXACT, INT8)]
