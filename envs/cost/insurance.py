@@ -180,7 +180,7 @@ class Insurance:
         is_exact_offload = possible & ~self._is_local & (self._losses == 0)
         exact_s = np.where(is_exact_offload, sending_s, np.inf).min(axis=0)
         stays_busy = 1 - np.exp(-state.uplink_queue / state.mean_gap_s)
-        scarcity = np.clip((exact_s / state.mean_gap_s - FREE_LOAD) / (1 - FREE_LOAD), 0.0, 1.0)
+        scarcity = _compute_scarcity(exact_s / state.mean_gap_s)
         displaced = sending_s / np.maximum(exact_s, _TINY_S)
         price: FloatArray = scarcity * stays_busy * displaced * local_loss
         return price
@@ -197,8 +197,7 @@ class Insurance:
         gain_per_s = np.maximum(gain, 0.0) / np.maximum(best_s - rung_s.min(axis=0), _TINY_S)
 
         load = best_s * self._load_factor / state.mean_gap_s
-        scarcity = np.clip((load - FREE_LOAD) / (1 - FREE_LOAD), 0.0, 1.0)
-        price_per_s: FloatArray = PRICE_SHARE * gain_per_s * scarcity
+        price_per_s: FloatArray = PRICE_SHARE * gain_per_s * _compute_scarcity(load)
         return price_per_s
 
     def _estimate_chance(self, state: Inputs, times: Latencies) -> FloatArray:
@@ -228,9 +227,13 @@ class Insurance:
         """
         edge_s, cloud_s = (self._occupancy.find_load_s(tier, state) for tier in ("edge", "cloud"))
         load = np.maximum(edge_s, cloud_s) * state["arrival_rate_per_s"]
-        scarcity = np.clip((load - FREE_LOAD) / (1 - FREE_LOAD), 0.0, 1.0)
         following_s: FloatArray = FOLLOWING_SHARE * load * (state["waited_s"] + times.wait_s)
-        return scarcity * following_s
+        return _compute_scarcity(load) * following_s
+
+
+def _compute_scarcity(load: FloatArray) -> FloatArray:
+    """Map a resource's utilisation to 0 up to FREE_LOAD, and from there linearly to 1."""
+    return np.clip((load - FREE_LOAD) / (1 - FREE_LOAD), 0.0, 1.0)
 
 
 def find_best(loss: FloatArray, among: Mask) -> Mask:
