@@ -124,7 +124,8 @@ def _blame_file(path: Path) -> Iterator[None]:
     # Exceptions of the file system, protobuf, onnx and ONNX Runtime have no common base.
     except Exception as exc:
         raise InvalidModel(
-            f"{path} is not an ONNX model that ONNX Runtime can load: {exc}"
+            f"{path} is not an ONNX file that ONNX Runtime can load: {exc}; if the file is damaged"
+            " or incomplete, download or export it again"
         ) from exc
 
 
@@ -144,12 +145,8 @@ def fix_size_input(model: onnx.ModelProto) -> None:
 def external_files(path: Path) -> set[str]:
     """Names of the files in which an ONNX file has its weights. Raises InvalidModel."""
     check_formats(path, path.name)
-    try:
+    with _blame_file(path):
         model = onnx.load(path, format="protobuf", load_external_data=False)
-    except Exception as exc:  # exceptions of the file system and of protobuf have no common base
-        raise InvalidModel(
-            f"{path} is not an ONNX file, or not a whole one: {exc}; download or export it again"
-        ) from exc
 
     return {
         entry.value
