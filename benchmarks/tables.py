@@ -66,7 +66,6 @@ class Provenance(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_field
     """How a table was measured."""
 
     command: str
-    """Empty if no command of this repository measures it."""
     version: str
     commit: str
     """Empty outside a git clone."""
@@ -74,8 +73,6 @@ class Provenance(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_field
     """Whether the code had uncommitted changes; None if that is unknown."""
     date: str
     host: str
-    is_transcribed: bool = False
-    """Whether a person copied the figures, which were measured at `commit` or before it."""
     note: str = ""
 
 
@@ -146,6 +143,12 @@ class Recorder:
         print(f"\nSaving to {path}\n{table.format_header()}", flush=True)
         return TableWriter(table, path)
 
+    def save_figures(self, name: str, title: str, figures: dict[str, Cell]) -> None:
+        """Print and save single figures by their labels. A page can show several such as one."""
+        table = self.start_table(name, title, {"figure": "", "value": ".1f"})
+        for label, value in figures.items():
+            table.add(label, value)
+
 
 class _JournalFile(msgspec.Struct):
     provenance: Provenance
@@ -177,7 +180,7 @@ class Journal:
 
 def is_current(origin: Provenance) -> bool:
     """Whether the present code has made a measurement."""
-    is_exact = bool(origin.commit) and origin.is_dirty is False and not origin.is_transcribed
+    is_exact = bool(origin.commit) and origin.is_dirty is False
     return is_exact and is_present_code(origin.commit)
 
 

@@ -37,12 +37,14 @@ from collections.abc import Sequence
 from contextlib import ExitStack
 from functools import partial
 from pathlib import Path
+from statistics import fmean
 from typing import Any, NamedTuple
 
 from huggingface_hub import constants, snapshot_download
 
 from benchmarks.network.namespaces import Network, become_device
 from benchmarks.operations.joining import NAT, Hosts, kill, tokens_of, until
+from benchmarks.tables import Cell, Recorder, Share
 
 PAGE = Path(__file__).parents[2] / "docs/train/federated-learning.md"
 SHOPS = {"shop-a": "device", "shop-b": "shop-b", "shop-c": "shop-c"}
@@ -255,6 +257,24 @@ def story(
     return Seen(before, during, [one for till in tills.values() for one in till.judge()], traffic)
 
 
+def count_accuracy(asked: Sequence[Asked]) -> float:
+    return fmean(one.is_correct for one in asked)
+
+
+def read_clients(work: Path) -> list[list[str]]:
+    """The shops that took part in each round."""
+    (file,) = work.glob("edge/runs/*/rounds.jsonl")
+    return [json.loads(line)["record"]["clients"] for line in file.read_text().splitlines()]
+
+
+def list_figures(seen: Seen, clients: list[list[str]]) -> dict[str, Cell]:
+    missed = Share(sum(KILLED not in names for names in clients), len(clients))
+    return {
+        "rounds missed by a device that was killed and restarted": missed,
+        "accuracy of the new version on test photographs, %": 100 * count_accuracy(seen.after),
+    }
+
+
 def about_requests(seen: Seen) -> dict[str, bool]:
     """Statement -> whether it is true."""
     asked = [*seen.before, *seen.during, *seen.after]
@@ -270,9 +290,7 @@ def about_requests(seen: Seen) -> dict[str, bool]:
         f"{sum(one > 2.0 for one in took_s)} of these {len(took_s)} requests took more than the"
         " default deadline of 2 s"
     )
-    old, new = (
-        sum(one.is_correct for one in ones) / len(ones) for ones in (seen.before, seen.after)
-    )
+    old, new = count_accuracy(seen.before), count_accuracy(seen.after)
     return {
         f"served accuracy has risen: from {old:.1%} to {new:.1%} of {len(seen.after)} images": new
         > old,
@@ -284,8 +302,7 @@ def about_requests(seen: Seen) -> dict[str, bool]:
 
 def about_the_job(seen: Seen, work: Path, num_classes: int) -> dict[str, bool]:
     """The same. Heartbeats and reports are taken to go on during the job as after it."""
-    (file,) = work.glob("edge/runs/*/rounds.jsonl")
-    clients = [json.loads(line)["record"]["clients"] for line in file.read_text().splitlines()]
+    clients = read_clients(work)
     missed = sum(KILLED not in names for names in clients)
     statements = {
         f"{KILLED} has missed {missed} of {len(clients)} rounds, and has taken part again": missed
@@ -379,6 +396,7 @@ def main() -> None:
         os.environ["HF_HUB_CACHE"] = constants.HF_HUB_CACHE
 
     become_device()
+    recorder = Recorder()
     work = Path(tempfile.mkdtemp(prefix="drlctl-shops-"))
     print(f"home folders and logs: {work}")
     num_classes = stock(given.photos, work, given.per_product)
@@ -400,6 +418,9 @@ def main() -> None:
     statements = about_requests(seen) | about_the_job(seen, work, num_classes)
     for statement, is_true in statements.items():
         print(f"{'true ' if is_true else 'FALSE'}  {statement}")
+
+    figures = list_figures(seen, read_clients(work))
+    recorder.save_figures("shops", "Federated learning in three shops", figures)
     sys.exit(not all(statements.values()))
 
 

@@ -34,6 +34,7 @@ import numpy as np
 import onnx
 import onnxruntime as ort
 
+from benchmarks.tables import Recorder, Share
 from drlctl import AsyncClient
 from drlctl.operate.founding import prepare_node, prepare_site
 from drlctl.operate.local_site import find_free_port
@@ -136,6 +137,8 @@ class Site:
         self.disk = self.site / "node-edge" / "files"
         self.processes: dict[str, subprocess.Popen[bytes]] = {}
         self.num_kills = Counter[str]()
+        self.results: list[tuple[str, object]] = []
+        """The arguments of each order, and how it ended."""
         ports = {name: find_free_port() for name in ("controller", *NODES)}
         prepare_site(self.site, f"tcp://127.0.0.1:{ports['controller']}", "127.0.0.1:0")
         self.addresses = {}
@@ -204,6 +207,7 @@ class Site:
             f"  {end['result']}: {end['reason']}",
             flush=True,
         )
+        self.results.append((arguments, end["result"]))
         return end
 
     def until(
@@ -400,6 +404,7 @@ def main() -> None:
     parser.add_argument("--seed", type=int, default=0)
     parser.add_argument("--logs", type=Path, help="folder that gets the logs of the processes")
     arguments = parser.parse_args()
+    recorder = Recorder()
     inputs = np.random.default_rng(0).normal(size=(NUM_INPUTS, 3, SIDE, SIDE)).astype(np.float32)
     with ExitStack() as stack:
         folder = Path(stack.enter_context(tempfile.TemporaryDirectory()))
@@ -448,21 +453,31 @@ def main() -> None:
         print(f"{phase}: {dict(counts)}")
 
     print(f"the device that was killed: {dict(other.counts[''])}")
-    total = sum(load.counts.values(), Counter[str]())
-    print(
-        f"wrong responses: {total['wrong'] + other.counts['']['wrong']} (largest error"
-        f" {max(load.largest_error, other.largest_error):.3f})"
-    )
-    print(
-        f"on time: {total['on time']} of {total['sent']} ({total['on time'] / total['sent']:.3%}),"
-        f" the slowest in {load.slowest_s:.2f} s"
-    )
+    print(f"largest error of an output: {max(load.largest_error, other.largest_error):.3f}")
+    print(f"slowest response: {load.slowest_s:.2f} s")
     for failure in load.failures[:: 1 + len(load.failures) // 20]:
         print(f"  {failure}")
 
     print(
         "releases of the nodes at the end:"
         f" { ({name: node.release.present for name, node in status.nodes.items()}) }"
+    )
+
+    total = sum(load.counts.values(), Counter[str]())
+    canaries = [result for order, result in site.results if "--canary" in order]
+    recorder.save_figures(
+        "releases",
+        f"{len(site.results)} releases and rollbacks, with {site.num_kills.total()} crashes, a full"
+        " disk and damaged files",
+        {
+            "requests on time on the device that kept running": Share(
+                total["on time"], total["sent"]
+            ),
+            "wrong responses": total["wrong"] + other.counts[""]["wrong"],
+            "canaries of equally large models that passed": Share(
+                len(canaries) - canaries.count("withdrawn"), len(canaries)
+            ),
+        },
     )
 
 

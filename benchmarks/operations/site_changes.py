@@ -23,6 +23,7 @@ import numpy as np
 
 from benchmarks.network.namespaces import Network, Site, become_device
 from benchmarks.operations.many_devices import DEVICES_IN_CONTEXT, SimulatedDevice
+from benchmarks.tables import Cell, Recorder
 from drlctl.releases.publishing import publish
 from drlctl.runtime.artifacts.manifest import load_manifest
 from drlctl.runtime.artifacts.segments import list_files
@@ -111,27 +112,30 @@ def simulate_members(site: Site, number: int) -> Iterator[None]:
         yield
 
 
-def change_members(site: Site, number: int) -> None:
+def change_members(site: Site, number: int) -> dict[str, Cell]:
     site.network.set_link(1000, round_trip_s=0.002)
+    joins_s, removals_s = [], []
     with simulate_members(site, number - 2):
         for _ in range(3):
             began_at_s = time.monotonic()
             site.start_node("device")
             time_until(lambda: ask_edge(site))
             joined_at_s = time.monotonic()
+            joins_s.append(joined_at_s - began_at_s)
+
             assert site.drlctl("edge", "token", "revoke", "--member", "device").wait() == 0
-            print(
-                f"{number} members: {joined_at_s - began_at_s:.1f} s from `join` to a response of"
-                " the edge;",
-                end=" ",
-            )
-            print(f"the removal is confirmed after {time.monotonic() - joined_at_s:.1f} s")
+            removals_s.append(time.monotonic() - joined_at_s)
             assert not ask_edge(site)
             site.kill("device")
             shutil.rmtree(site.work / "device")
 
+    return {
+        f"longest of three joins among {number:,} SIMULATED members, s": max(joins_s),
+        "longest removal of a member, s": max(removals_s),
+    }
 
-def release_model(site: Site, model_dir: Path) -> None:
+
+def release_model(site: Site, model_dir: Path) -> dict[str, Cell]:
     network = site.network
     network.set_link(1000, round_trip_s=0.1)
     site.start_node("device")
@@ -147,11 +151,8 @@ def release_model(site: Site, model_dir: Path) -> None:
         [ask_edge(site) or np.inf for _ in range(50)], (0.5, 1), method="nearest"
     )
     mbit = (count_stored_bytes(site) - before) * 8e-6 / (time.monotonic() - began_at_s)
-    print(f"100 ms, 2 Mbit/s, a buffer of 4 s: the release gets {mbit:.1f} Mbit/s")
-    print(
-        f"  a request takes {median_s:.2f} s, at most {longest_s:.2f} s; without the release"
-        f" {quiet_s:.2f} s"
-    )
+    print(f"A request takes {median_s:.2f} s beside the release, and {quiet_s:.2f} s without it.")
+
     site.kill("device")
     network.shell("edge", "tc qdisc del dev neck root")
     for path in sorted((site.work / "device/files").iterdir()):
@@ -162,10 +163,13 @@ def release_model(site: Site, model_dir: Path) -> None:
     site.start_node("device")
     needed = sum(file.num_bytes for file in set(list_files(load_manifest(model_dir), "device")))
     took_s = time_until(lambda: count_stored_bytes(site) >= before + needed)
-    print(
-        f"100 ms without a limit: {needed / 1e6:.0f} MB arrive at {needed * 8e-6 / took_s:.0f}"
-        " Mbit/s"
-    )
+    return {
+        "rate of a release over 2 Mbit/s with a round trip of 100 ms, Mbit/s": mbit,
+        "slowest request meanwhile, ms": round(1e3 * longest_s) if longest_s < np.inf else "failed",
+        f"rate of {needed / 1e6:.0f} MB over 1 Gbit/s with that round trip, Mbit/s": (
+            needed * 8e-6 / took_s
+        ),
+    }
 
 
 def main() -> None:
@@ -182,15 +186,19 @@ def main() -> None:
     given = parser.parse_args()
     become_device()
     allow_open_files()
+    recorder = Recorder()
+    figures: dict[str, Cell] = {}
     with ExitStack() as stack:
         work = Path(stack.enter_context(tempfile.TemporaryDirectory()))
         site = Site(Network(stack), work, ensure_model(SMALL_MODEL), 'extends = "local"')
         site.start_controller()
         site.start_node("edge")
         if given.members:
-            change_members(site, given.members)
+            figures |= change_members(site, given.members)
         if given.model:
-            release_model(site, ensure_model(given.model))
+            figures |= release_model(site, ensure_model(given.model))
+
+    recorder.save_figures("site-changes", "Changes of a running site", figures)
 
 
 if __name__ == "__main__":

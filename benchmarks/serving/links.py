@@ -33,6 +33,7 @@ import psutil
 
 from benchmarks.network.namespaces import FRAME_BYTES, PLACES, Network, Site, become_device
 from benchmarks.serving import drives
+from benchmarks.tables import Recorder
 from drlctl.agents.heuristics.tuned import format_tuned
 from drlctl.agents.learned.bundle import Bundle, load_bundle
 from drlctl.runtime.artifacts.examples import load_sample
@@ -84,6 +85,7 @@ class Experiments:
         self._photos = [np.fromfile(path, np.uint8) for path in sorted(photos.rglob("*.jpg"))[:300]]
         self._model_dir = model_dir
         self._trace = trace
+        self._recorder = Recorder()
         self._to_edge = Decision(
             model=manifest.model,
             variant="fp32",
@@ -299,6 +301,7 @@ class Experiments:
 
         comparison = drives.DriveComparison(self._site.work, self._trace)
         examples = load_sample(self._model_dir, drives.SPLIT)
+        errors_percent = []
         for name, contender in comparison.contenders.items():
             if contender.bundle is not None:
                 self._use(contender.bundle, format_tuned(contender.rule) if contender.rule else "")
@@ -320,7 +323,18 @@ class Experiments:
                     print(
                         f"  drive {seed}: {costs}; {_ended(outcomes)}; steal time {steal or 0:.1%}"
                     )
+                errors_percent.append(100 * (simulated / live - 1))
         self._use(load_bundle(self._bundle))
+
+        self._recorder.save_figures(
+            "drives",
+            f"The simulator against {len(errors_percent)} live episodes on measured uplinks",
+            {
+                "median error of an episode's simulated cost, %": np.median(errors_percent),
+                "lowest error, %": min(errors_percent),
+                "highest error, %": max(errors_percent),
+            },
+        )
 
     def _play_drive(
         self,

@@ -1,6 +1,7 @@
 """The tables of measured results in hand-written pages, from benchmarks/results/NAME.json.
 
 A page marks the place of a table with the two lines `<!-- table: NAME -->` and `<!-- end -->`.
+Several names stand for tables with the same columns, which are shown as one.
 """
 
 from __future__ import annotations
@@ -8,10 +9,10 @@ from __future__ import annotations
 import re
 from pathlib import Path
 
-from benchmarks.tables import PUBLISHED, Provenance, read_table
+from benchmarks.tables import PUBLISHED, Provenance, Table, read_table
 
 DOCS = Path(__file__).parents[1]
-START = re.compile(r"^<!-- table: (\S+) -->$", re.MULTILINE)
+START = re.compile(r"^<!-- table: (.+) -->$", re.MULTILINE)
 BLOCK = re.compile(rf"{START.pattern}\n(?:(?!<!--).*\n)*<!-- end -->$", re.MULTILINE)
 """It has no further marker inside, so that a forgotten end cannot swallow the text after it."""
 
@@ -26,18 +27,30 @@ def fill_tables(text: str, folder: Path = PUBLISHED) -> str:
     """A page with its tables written anew. Raises ValueError if a table lacks its end marker."""
     if unclosed := START.findall(BLOCK.sub("", text)):
         raise ValueError(f"the table {unclosed[0]} has no end; add the line `<!-- end -->`")
-    return BLOCK.sub(lambda block: _format_block(folder / f"{block[1]}.json"), text)
+    return BLOCK.sub(lambda block: _format_block(block[1], folder), text)
 
 
-def _format_block(path: Path) -> str:
-    table = read_table(path)
+def _format_block(names: str, folder: Path) -> str:
+    tables = [read_table(folder / f"{name}.json") for name in names.split()]
+    shown = tables[0] if len(tables) == 1 else _stack(tables)
     parts = (
-        f"<!-- table: {path.stem} -->",
-        "\n".join([table.format_header(), *map(table.format_row, table.rows)]),
-        f"*{describe_provenance(table.provenance)}*",
+        f"<!-- table: {names} -->",
+        "\n".join([shown.format_header(), *map(shown.format_row, shown.rows)]),
+        *(f"*{describe_provenance(table.provenance)}*" for table in tables),
         "<!-- end -->",
     )
     return "\n\n".join(parts)
+
+
+def _stack(tables: list[Table]) -> Table:
+    """One table, in which the first row of each part has its title."""
+    rows = [
+        [None if index else table.title, *row]
+        for table in tables
+        for index, row in enumerate(table.rows)
+    ]
+    columns = {"benchmark": ""} | tables[0].columns
+    return Table("The commands follow in the same order", tables[0].provenance, columns, rows)
 
 
 def describe_provenance(origin: Provenance) -> str:
@@ -46,14 +59,5 @@ def describe_provenance(origin: Provenance) -> str:
     if origin.is_dirty:
         commit += " with uncommitted changes"
 
-    if origin.is_transcribed:
-        when = f"for version {origin.version}, at or before {commit} ({origin.date})"
-        measured = f"Measured {when}, and transcribed by hand."
-    else:
-        measured = f"Measured at {commit} ({origin.date}) on {origin.host}."
-
-    if origin.command:
-        command = f"Command: `{origin.command}`."
-    else:
-        command = "No command in this repository repeats it."
-    return " ".join(filter(None, [measured, command, origin.note]))
+    measured = f"Measured at {commit} ({origin.date}) on {origin.host}."
+    return f"{measured} Command: `{origin.command}`. {origin.note}".rstrip()

@@ -131,6 +131,19 @@ def test_the_tables_pair_the_seeds_and_can_replace_the_published_ones(
         assert tables[name].columns == read_table(PUBLISHED / f"{name}.json").columns
 
 
+def test_under_a_privacy_limit_the_rival_is_the_best_partition_point(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.chdir(tmp_path)
+    counts = {"drlctl": 5, "fixed-cut-2": 3, "fixed-cut-3": 7}
+    runs = [make_run(system, "private", count) for system, count in counts.items()]
+
+    write_tables(Recorder(), [*runs, make_run("drlctl", "detector-1x", 9)])
+
+    (path,) = tmp_path.rglob("privacy-and-detector.json")
+    assert [value for _label, value in read_table(path).rows] == [50, 70]
+
+
 def test_a_restart_ends_with_the_first_response_of_the_server() -> None:
     """The server is started at 16 s."""
     replies = [

@@ -35,12 +35,11 @@ def test_only_tables_of_the_present_code_are_skipped(
     monkeypatch.setattr("benchmarks.tables.is_present_code", lambda commit: commit == "new")
     write_table(tmp_path, "current", command="a", commit="new")
     write_table(tmp_path, "dirty", command="b", commit="new", is_dirty=True)
-    write_table(tmp_path, "copied", command="b", commit="new", is_transcribed=True)
     write_table(tmp_path, "old", command="a")
 
     assert list(publish.list_stale(tmp_path, []).items()) == [
         ("a", ["old"]),
-        ("b", ["copied", "dirty"]),
+        ("b", ["dirty"]),
     ]
     assert publish.list_stale(tmp_path, ["current", "dirty"]) == {"b": ["dirty"]}
 

@@ -10,6 +10,7 @@ import gzip
 import importlib
 import inspect
 import json
+import os
 import re
 import subprocess
 import sys
@@ -332,17 +333,18 @@ def test_tcp() -> None:
 
 
 @pytest.mark.live
-def test_poison() -> None:
+def test_poison(tmp_path: Path) -> None:
     """Its exit code depends on timings. The first poison crashes a worker."""
     done = subprocess.run(
         [sys.executable, "-m", "benchmarks.serving.poison", "--seconds=3"],
-        cwd=ROOT,
+        cwd=tmp_path,
+        env=os.environ | {"PYTHONPATH": str(ROOT)},
         capture_output=True,
         text=True,
         check=False,
     )
     assert "'crash'), '400')" in done.stdout
-    assert "goodput is" in done.stdout
+    assert "goodput at ten times the capacity" in done.stdout
 
 
 def test_without_drlctl(run: Run) -> None:

@@ -10,7 +10,6 @@ from pathlib import Path
 
 import numpy as np
 import pytest
-from msgspec.structs import replace
 
 from benchmarks.tables import (
     PUBLISHED,
@@ -37,7 +36,7 @@ def test_the_pages_show_exactly_the_published_tables() -> None:
     for page in find_pages_with_tables():
         text = page.read_text(encoding="utf-8")
         assert text == fill_tables(text), f"run `python -m docs.generate` and commit {page.name}"
-        shown.update(START.findall(text))
+        shown.update(*map(str.split, START.findall(text)))
     assert shown == {path.stem for path in PUBLISHED.glob("*.json")}
 
 
@@ -84,6 +83,21 @@ def test_a_run_saves_what_it_prints_in_a_folder_of_its_own(
     assert "stale" not in page
 
 
+def test_the_figures_of_several_benchmarks_are_shown_as_one_table(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.chdir(tmp_path)
+    recorder = Recorder()
+    recorder.save_figures("one", "Crashes", {"lost": 0, "late, %": 1.26})
+    recorder.save_figures("two", "Rounds", {"missed": Share(1, 9)})
+    (folder,) = tmp_path.glob("runs/benchmarks/*")
+
+    page = fill_tables("<!-- table: one two -->\n<!-- end -->", folder)
+
+    assert "| Crashes | lost | 0 |\n|  | late, % | 1.3 |\n| Rounds | missed | 1 of 9 |\n" in page
+    assert page.count("Command: ") == 2
+
+
 def test_a_table_without_its_end_is_refused() -> None:
     with pytest.raises(ValueError, match="the table one has no end"):
         fill_tables("<!-- table: one -->\nText\n<!-- table: two -->\n<!-- end -->\n")
@@ -112,6 +126,3 @@ def test_the_line_below_a_table_says_which_code_was_measured(
 
     (tmp_path / "benchmarks/new.py").touch()
     assert describe().startswith(f"Measured at commit {commit} with uncommitted changes (")
-
-    old = replace(Recorder().provenance, version="0.3.0", is_transcribed=True)
-    assert f"for version 0.3.0, at or before commit {commit}" in describe_provenance(old)

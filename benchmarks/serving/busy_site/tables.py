@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+from collections import defaultdict
 from collections.abc import Callable, Sequence
 from statistics import fmean
 
@@ -10,7 +11,7 @@ from msgspec.structs import replace
 
 from benchmarks.serving.busy_site.results import SiteRun, compute_margin, pair_runs
 from benchmarks.serving.busy_site.situations import SITUATIONS
-from benchmarks.serving.busy_site.systems import DEGRADING, SYSTEMS
+from benchmarks.serving.busy_site.systems import DEGRADING, FIXED_CUTS, SYSTEMS
 from benchmarks.tables import Cell, Margin, Recorder
 
 Measure = Callable[[SiteRun], float]
@@ -53,6 +54,7 @@ def write_tables(recorder: Recorder, runs: Sequence[SiteRun]) -> None:
     write_load_balancer(recorder, runs)
     for system, rival in DEGRADING.items():
         write_degradation(recorder, runs, system, rival)
+    write_privacy_and_detector(recorder, runs)
 
 
 def summarise(values: Sequence[float]) -> Cell:
@@ -169,3 +171,24 @@ def write_degradation(recorder: Recorder, runs: Sequence[SiteRun], system: str, 
         table.add(LABELS.get(situation, situation), *shares, summarise(leads))
 
     table.add("mean", *map(fmean, zip(*rows, strict=True)))
+
+
+def write_privacy_and_detector(recorder: Recorder, runs: Sequence[SiteRun]) -> None:
+    """Compare drlctl with its best rival under a privacy limit, and with a detector."""
+    figures: dict[str, Cell] = {}
+    for situation, label, rivals, rival_label in (
+        ("private", "under a privacy limit", FIXED_CUTS, "the best fixed partition point"),
+        ("detector-1x", "a detector at capacity", ("haproxy-tuned",), "HAProxy"),
+    ):
+        percents = defaultdict(list)
+        for run in runs:
+            if run.situation == situation:
+                percents[run.system].append(run.count_correct())
+
+        of_rivals = [percents[name] for name in rivals if name in percents]
+        if of_rivals and "drlctl" in percents:
+            figures[f"{label}: on time with drlctl, %"] = summarise(percents["drlctl"])
+            figures[f"with {rival_label}, %"] = summarise(max(of_rivals, key=fmean))
+
+    if figures:
+        recorder.save_figures("privacy-and-detector", "The site beside a load balancer", figures)

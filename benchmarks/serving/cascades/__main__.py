@@ -1,6 +1,6 @@
 """Cascades on a live site: agreement and CPU time for a steady stream, and goodput in overload.
 
-    python -m benchmarks.serving.cascades WORK RESNET50.onnx SHOP HELD_OUT --checkout OLD_DRLCTL
+    python -m benchmarks.serving.cascades WORK RESNET50.onnx SHOP HELD_OUT
 
 SHOP has the Grocery Store data set as VISIT/PRODUCT/NAME.jpg, with the visits train, test and val.
 The network gets a new last layer from the first two. HELD_OUT has other photographs as
@@ -16,9 +16,10 @@ import signal
 import sys
 import time
 import timeit
+from collections import defaultdict
 from contextlib import ExitStack
 from pathlib import Path
-from statistics import median
+from statistics import fmean, median
 
 import msgspec
 
@@ -39,6 +40,7 @@ from benchmarks.serving.busy_site.systems import RivalSystem, System
 from benchmarks.serving.cascades.inputs import MODEL, Photos, prepare_inputs
 from benchmarks.serving.cascades.site import DEVICE, EDGE, Site
 from benchmarks.serving.cascades.stream import StreamResult, send_stream
+from benchmarks.tables import Cell, Recorder
 
 TARGET = "--set lossy.agreement=0.99"
 WITH_DEGRADATION = f'{TARGET} --degrade --set lossy.always=["all"]'
@@ -53,8 +55,14 @@ ROWS = {
 
 In the last row, the device is as fast as the edge.
 """
-STREAMS = {"all-techniques": TARGET, "int8-160": f'{TARGET} --set lossy.always=["int8-160"]'}
+STREAMS = {"all-techniques": TARGET, "int8": f'{TARGET} --set lossy.always=["int8"]'}
 """The options of the sites that get a steady stream."""
+LABELS = {
+    "cascades": "with cascades",
+    "degrade": "with plain `--degrade`",
+    "haproxy-overflow": "of HAProxy with smaller models",
+}
+"""The systems of the rows."""
 
 
 def read_arguments() -> argparse.Namespace:
@@ -69,11 +77,6 @@ def read_arguments() -> argparse.Namespace:
     )
     parser.add_argument("shop", type=Path)
     parser.add_argument("held_out", type=Path)
-    parser.add_argument(
-        "--checkout",
-        type=Path,
-        help="a clone of another version, which runs with --degrade [default: none]",
-    )
     parser.add_argument("--parts", nargs="+", choices=(*STREAMS, *ROWS), default=(*STREAMS, *ROWS))
     parser.add_argument("--seeds", nargs="+", type=int, default=[1], help="of the rows")
     return parser.parse_args()
@@ -112,15 +115,14 @@ def play_row(
     return SiteRun(name, row, seed, 1.0, played)
 
 
-def play_rows(given: argparse.Namespace, machines: Machines, photos: Photos) -> None:
+def play_rows(given: argparse.Namespace, machines: Machines, photos: Photos) -> dict[str, Cell]:
+    """Returns the goodput of each row and system."""
     systems: dict[str, System] = {
         "cascades": Site(machines, WITH_DEGRADATION),
         "degrade": Site(machines, "--degrade"),
         "haproxy-overflow": RivalSystem("haproxy-overflow", machines),
     }
-    if given.checkout:
-        systems["checkout"] = Site(machines, "--degrade", checkout=given.checkout.resolve())
-
+    goodputs = defaultdict(list)
     for row in (row for row in given.parts if row in ROWS):
         for seed in given.seeds:
             for name, system in systems.items():
@@ -135,11 +137,14 @@ def play_rows(given: argparse.Namespace, machines: Machines, photos: Photos) -> 
                     f" {run.find_device_cpu_ms():.1f} ms of the device's CPU for a request",
                     flush=True,
                 )
+                goodputs[f"{row}: goodput {LABELS[name]}, %"].append(run.find_goodput())
+    return {label: fmean(of_seeds) for label, of_seeds in goodputs.items()}
 
 
 def main() -> None:
     given = read_arguments()
     become_device()
+    recorder = Recorder()
     signal.signal(signal.SIGTERM, lambda *_: sys.exit(1))
     work = given.work.resolve()
     (work / "runs").mkdir(parents=True, exist_ok=True)
@@ -159,7 +164,9 @@ def main() -> None:
 
     if not ROWS.keys().isdisjoint(given.parts):
         with ExitStack() as stack:
-            play_rows(given, Machines(stack, work, count_probes(work, MODEL) / SERVER_S), photos)
+            machines = Machines(stack, work, count_probes(work, MODEL) / SERVER_S)
+            goodputs = play_rows(given, machines, photos)
+        recorder.save_figures("cascades", "Cascades in overload", goodputs)
 
 
 if __name__ == "__main__":

@@ -94,12 +94,7 @@ def _add_model(work: Path, files: Sequence[Path]) -> None:
     (work / "small").mkdir(exist_ok=True)
     # What benchmarks.serving.busy_site sends while it waits for a site.
     shutil.copy(files[0], work / "small" / "0.jpg")
-    run_models_add(work, describe_model(work))
-
-
-def describe_model(work: Path) -> str:
-    """The arguments of `drlctl models add`."""
-    return f"{work}/{MODEL}.onnx --name {MODEL} --samples {work}/{MODEL}-samples {PREPROCESSING}"
+    run_models_add(work, f"{work}/{MODEL}.onnx --name {MODEL} --samples {samples} {PREPROCESSING}")
 
 
 def _write_shop_model(

@@ -4,29 +4,22 @@ from __future__ import annotations
 
 import shutil
 import sys
-from pathlib import Path
 
 from benchmarks.serving.busy_site.machines import Machines
 from benchmarks.serving.busy_site.situations import Situation
 from benchmarks.serving.busy_site.systems import PORTS, make_url, wait_for_response
-from benchmarks.serving.cascades.inputs import describe_model
 
 EDGE, DEVICE = "first", "camera0"
+COMMAND = (sys.executable, "-m", "drlctl")
 
 
 class Site:
     """Each `deploy` makes a new site. `options`: those of `init`."""
 
-    def __init__(self, machines: Machines, options: str, *, checkout: Path | None = None) -> None:
-        """`checkout`: another version of drlctl."""
+    def __init__(self, machines: Machines, options: str) -> None:
         self.ports = PORTS
         self._machines = machines
         self._options = options.split()
-        self._home = machines.work / EDGE
-        self._command = [sys.executable, "-m", "drlctl"]
-        if checkout is not None:
-            self._home = machines.work / "other-version"
-            self._command = ["env", f"PYTHONPATH={checkout}", f"HOME={self._home}", *self._command]
 
     def name_model(self, situation: Situation) -> str:
         return situation.model
@@ -35,14 +28,12 @@ class Site:
         machines = self._machines
         machines.stop(EDGE, DEVICE)
         machines.lift_quotas()
-        if not self._home.exists():
-            self.run("models", "add", *describe_model(machines.work).split())
-        for folder in (self._home / ".local/share/drlctl/site", machines.work / DEVICE / "node"):
-            shutil.rmtree(folder, ignore_errors=True)
+        for folder in (f"{EDGE}/.local/share/drlctl/site", f"{DEVICE}/node"):
+            shutil.rmtree(machines.work / folder, ignore_errors=True)
         machines.enforce_quotas(situation.speeds)  # nodes measure their speed when they start
 
         options = ("--name", EDGE, "--address", machines.network.place("edge"), *self._options)
-        edge = machines.start(EDGE, *self._command, "init", situation.model, *options, is_read=True)
+        edge = machines.start(EDGE, *COMMAND, "init", situation.model, *options, is_read=True)
         if not any(b"drlctl status" in line for line in edge.stdout or ()):
             sys.exit(f"error: the site did not start; see {machines.work}/{EDGE}.log")
 
@@ -54,18 +45,16 @@ class Site:
             f"127.0.0.1:{PORTS[DEVICE]}",
         )
         machines.start(
-            DEVICE, *self._command, "join", token, "--name", DEVICE, "--folder", "node", *addresses
+            DEVICE, *COMMAND, "join", token, "--name", DEVICE, "--folder", "node", *addresses
         )
         wait_for_response(machines, make_url(PORTS[DEVICE], situation.model), b"")
         machines.wait_until(lambda: DEVICE in self.run("status"), "the device")
 
     def start_server(self, name: str, situation: Situation) -> None:
-        self._machines.start(name, *self._command, "init")
+        self._machines.start(name, *COMMAND, "init")
 
     def run(self, *arguments: object) -> str:
         """Run a command on the edge, and return what it prints."""
         return (
-            self._machines.start(EDGE, *self._command, *arguments, is_read=True)
-            .communicate()[0]
-            .decode()
+            self._machines.start(EDGE, *COMMAND, *arguments, is_read=True).communicate()[0].decode()
         )

@@ -1,7 +1,7 @@
 """A site under poison requests at half load, and at ten times its capacity.
 
 Device, edge and cloud have one worker each, and the pretrained policy decides. The exit code is 1
-if a target is missed.
+if under 99 % of the other requests succeed, or if goodput is under 80 % of the capacity.
 """
 
 from __future__ import annotations
@@ -20,11 +20,13 @@ import aiohttp
 
 from benchmarks.serving.poison import POISONED_PATH, write_model
 from benchmarks.serving.poison.sitecustomize import MARKS, RUN_S
+from benchmarks.tables import Recorder
 from drlctl.operate.local_site import find_free_port
 from drlctl.runtime.messages import TIERS
 
 CAPACITY_PER_S = len(TIERS) / RUN_S
 POISON_PERIOD_S = 10
+MIN_SUCCEEDED, MIN_GOODPUT = 0.99, 0.8
 
 
 async def send(session: aiohttp.ClientSession, url: str, value: int, after_s: float) -> str:
@@ -69,6 +71,7 @@ def main() -> None:
     parser.add_argument("--seconds", type=int, default=60)
     parser.add_argument("--deadline-s", type=float, default=5.0)
     given = parser.parse_args()
+    recorder = Recorder()
     with tempfile.TemporaryDirectory() as folder:
         os.environ.update(
             PYTHONPATH=POISONED_PATH,
@@ -97,12 +100,17 @@ def main() -> None:
             finally:
                 site.terminate()
 
-    print(
-        f"With poison every {POISON_PERIOD_S} s, {succeeded:.1%} of the other requests succeed"
-        " (target 99%)."
+    recorder.save_figures(
+        "poison",
+        "Inputs that crash or hang a worker, and overload",
+        {
+            f"other requests answered, with such an input every {POISON_PERIOD_S} s, %": (
+                100 * succeeded
+            ),
+            "goodput at ten times the capacity, % of the capacity": 100 * goodput,
+        },
     )
-    print(f"At ten times the capacity, goodput is {goodput:.1%} of it (target 80%).")
-    sys.exit(succeeded < 0.99 or goodput < 0.8)
+    sys.exit(succeeded < MIN_SUCCEEDED or goodput < MIN_GOODPUT)
 
 
 if __name__ == "__main__":
