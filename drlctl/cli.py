@@ -107,7 +107,7 @@ def _call(command: Callable[[], object]) -> object:
     try:
         with raise_on_signal():
             return command()
-    # typer ends quietly if the reader of stdout has gone, as in `| head`.
+    # The callers end quietly if the reader of stdout has gone, as in `| head`.
     except typer.Exit, typer.Abort, BrokenPipeError:
         raise
     except (Exception, KeyboardInterrupt, Terminated) as exc:
@@ -219,6 +219,10 @@ def _run_command() -> None:
                 _parse_and_run()
     except typer.Exit as exc:
         sys.exit(exc.exit_code)
+    except BrokenPipeError:
+        # As typer does, end quietly after `| head`. Python would flush stdout again at its exit.
+        os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())
+        sys.exit(1)
 
 
 def _parse_and_run() -> None:

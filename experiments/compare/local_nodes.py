@@ -252,7 +252,7 @@ def describe_duration(scenario: Scenario, num_policies: int) -> str:
     return (
         f"{num_policies} policies x {len(evaluation.seeds)} seeds x {evaluation.num_requests}"
         f" requests take about {math.ceil(duration_s / 60)} min; for tighter confidence intervals,"
-        " give more --seeds and --requests, or use --simulated"
+        " name more episodes with --seeds, lengthen them with --requests, or use --simulated"
     )
 
 

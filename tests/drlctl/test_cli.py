@@ -338,6 +338,21 @@ def test_debug_shows_where_it_happened(tmp_path: Path) -> None:
     assert "Traceback" in done.stderr
 
 
+def test_status_ends_quietly_if_its_reader_has_gone() -> None:
+    """As in `drlctl status | head`. Plain `status` does not run inside typer."""
+    program = (
+        "import sys, drlctl.cli as cli; sys.argv[1:] = ['status'];"
+        " cli.status.command = lambda: print(sys.stdin.read(), flush=True); cli.run()"
+    )
+    pipes = dict.fromkeys(("stdin", "stdout", "stderr"), subprocess.PIPE)
+    with subprocess.Popen([sys.executable, "-c", program], env=ENVIRONMENT, **pipes) as process:
+        process.stdout.close()
+        _, stderr = process.communicate(b"a line", timeout=60)
+
+    assert process.returncode == 1
+    assert b"BrokenPipeError" not in stderr
+
+
 def test_an_interrupt_ends_with_130_and_no_traceback(tmp_path: Path) -> None:
     """Ctrl-C ends a command with exit code 130 and without a traceback."""
     pipe = tmp_path / "pipe.toml"

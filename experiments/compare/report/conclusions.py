@@ -95,8 +95,8 @@ def describe_fallbacks(summary: Summary) -> list[str]:
     return [
         (
             f"the fallback decided {' and '.join(affected)} requests, after a failover or a late"
-            " decision; against late decisions, use a quiet machine or raise"
-            " topology.decision_budget_s"
+            " decision; if the host was busy, all live figures are too poor, so repeat the run on a"
+            " quiet one; for a slow policy, raise topology.decision_budget_s"
         )
     ]
 
