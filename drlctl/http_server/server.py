@@ -20,6 +20,7 @@ from drlctl.http_server.connection import (
     HttpConnection,
     HttpResponse,
 )
+from drlctl.http_server.listener import Listener
 from drlctl.http_server.stranger_budget import StrangerBudget
 from drlctl.http_server.tls import LoadCertificate, make_tls_context
 from drlctl.runtime.errors import InvalidConfig
@@ -50,7 +51,10 @@ class HttpServer:
         try:
             family = socket.AF_INET6 if is_ipv6 else socket.AF_INET
             listener = socket.create_server(
-                (host, port), family=family, dualstack_ipv6=is_ipv6 and socket.has_dualstack_ipv6()
+                (host, port),
+                family=family,
+                backlog=MAX_CONNECTIONS,
+                dualstack_ipv6=is_ipv6 and socket.has_dualstack_ipv6(),
             )
         except OSError as exc:
             raise InvalidConfig(
@@ -63,11 +67,10 @@ class HttpServer:
         self.address = f"http{'s' if certificate else ''}://{shown}:{listener.getsockname()[1]}"
         self._connections: set[HttpConnection] = set()
         self._loop = make_event_loop()
-        self._start_thread()
         buffer = memoryview(bytearray(READ_BYTES))
         connect = partial(HttpConnection, app, tls, self._connections, StrangerBudget(), buffer)
-        opening = self._loop.create_server(connect, sock=listener, backlog=MAX_CONNECTIONS)
-        self._listener = asyncio.run_coroutine_threadsafe(opening, self._loop).result()
+        self._listener = Listener(self._loop, listener, connect)
+        self._start_thread()
 
     def _start_thread(self) -> None:
         self._thread = threading.Thread(target=self._loop.run_forever, name="http", daemon=True)

@@ -100,7 +100,7 @@ def test_a_large_upload_begins_with_its_first_byte(certificate: Path, *, has_tls
         patch.setattr("drlctl.http_server.connection.HANDSHAKE_PAUSE_S", LIMIT_S)
         with server.lend_loop():
             uploading = pool.submit(upload)
-            until(lambda: select.select(server._listener.sockets, [], [], 0)[0])
+            until(lambda: select.select([server._listener._socket], [], [], 0)[0])
             time.sleep(0.3)
             resumed_at_s = time.perf_counter()
         assert uploading.result() < resumed_at_s
