@@ -219,8 +219,9 @@ def story(
         until(
             what, lambda: fit.poll() is not None or re.search(pattern, hosts.log("edge")), LIMIT_S
         )
-        if fit.returncode:
-            sys.exit(f"drlctl fit has failed:\n{hosts.log('edge')[-2000:]}")
+        log = hosts.log("edge")
+        if fit.returncode or not re.search(pattern, log):
+            sys.exit(f"drlctl fit has ended, but its log does not say that {what}:\n{log[-2000:]}")
 
     def count() -> dict[str, Traffic]:
         return {shop: till.traffic() for shop, till in tills.items()}
@@ -234,14 +235,14 @@ def story(
         till.start()
         stack.callback(till.stop)
     fit = hosts.start("edge", *command("drlctl fit"), *fit_options)
-    wait_for("a round is done", r"round \d+ of")
+    wait_for("a round is done", r": round \d+,")
     killed_s = time.monotonic()
     kill(nodes[KILLED])
     wait_for(f"rounds go on without {KILLED}", f"goes without {KILLED}")
     hosts.start(SHOPS[KILLED], "join", home=KILLED)
     until(f"{KILLED} answers again", tills[KILLED].is_open, LIMIT_S)
     back_s = time.monotonic()
-    wait_for("the job is done", r"round (\d+) of \1\b")
+    wait_for("the job is done", r"100% \S+: round \d+,")
     traffic.append(count())
     wait_for("the new version is in use", r"release \d+ is in use")
     traffic.append(count())
