@@ -1,4 +1,4 @@
-"""Compiles the event loop with numba, once, in one or two minutes.
+"""Compiles the event loop with numba, once, in about a minute.
 
 numba keeps the result beside the code, or in the user's cache.
 """
@@ -83,16 +83,7 @@ SPECIAL: dict[object, dict[str, Any]] = {
     safety_net.get_claims: {"_nrt": True},
 }
 """Functions that need other options, as they return a tuple with a record or part of an array."""
-NOT_INLINED = (
-    *(estimator.update, dispatcher.start, pipeline.send, pipeline.cancel, hops.send_probe),
-    *(safety_net.leaves_reserve, safety_net.find_spare_s, safety_net.choose_insured_risk_at_s),
-    *(safety_net.choose_backup_path, safety_net.note_start),
-    *(device.begin_late_work, device.evict_late_work, dispatcher.pick_late),
-)
-"""Long functions with several callers, or that only soft SLOs need.
-
-Copies of them would lengthen the compilation by more than they save.
-"""
+COMPILER_FILES = ("compiler.py", "helper_pipeline.py", "reference_type.py")
 
 
 class CompiledLoop(NamedTuple):
@@ -111,20 +102,16 @@ def compile_loop() -> CompiledLoop:
     """
     from numba.extending import register_jitable
 
+    from drlctl.envs.simulation.compiled import reference_type  # noqa: F401  # it registers itself
     from drlctl.envs.simulation.compiled.helper_pipeline import HelperPipeline
 
-    # Without inlining, each call copies the whole `SimState`, and the loop takes twice as long.
     for module in MODULES:
         for _, function in inspect.getmembers(module, inspect.isfunction):
             if function.__module__ == module.__name__:
-                is_inlined = module is not accounts and function not in NOT_INLINED
                 options = OPTIONS | SPECIAL.get(function, {})
-                register_jitable(
-                    pipeline_class=HelperPipeline,
-                    no_cfunc_wrapper=True,
-                    forceinline=is_inlined,
-                    **options,
-                )(function)
+                register_jitable(pipeline_class=HelperPipeline, no_cfunc_wrapper=True, **options)(
+                    function
+                )
     digest = _hash_sources()
     return CompiledLoop(*(_compile(getattr(loop, name), digest) for name in CompiledLoop._fields))
 
@@ -153,14 +140,15 @@ def _compile(function: FunctionType, digest: str) -> Any:
     if function is loop.advance_all and not any(
         Path(compiled.stats.cache_path).glob(f"*{named.__qualname__}*")
     ):
-        log.warning("compiling the simulator, which takes one or two minutes and happens once")
+        log.warning("compiling the simulator, which takes about a minute and happens once")
     return compiled
 
 
 def _hash_sources() -> str:
     """A short hash of the compiler, of the code of MODULES, and of the numbers that they import."""
-    digest = hashlib.sha256(dump_code(Path(__file__)))
-    digest.update(dump_code(Path(__file__).with_name("helper_pipeline.py")))
+    digest = hashlib.sha256()
+    for name in COMPILER_FILES:
+        digest.update(dump_code(Path(__file__).with_name(name)))
     for module in MODULES:
         digest.update(dump_code(Path(inspect.getfile(module))))
         digest.update(

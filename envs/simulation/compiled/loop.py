@@ -40,6 +40,7 @@ from drlctl.envs.simulation.compiled import (
     workers,
 )
 from drlctl.envs.simulation.compiled.events import release, schedule, set_timer, take_event
+from drlctl.envs.simulation.compiled.references import refer_to
 from drlctl.envs.simulation.compiled.state import (
     DEVICE,
     NONE,
@@ -83,7 +84,7 @@ _DECISION is the event DECIDED, which comes after all that the question has caus
 def start_all(sims: SimStates, has_job: bool) -> None:
     """Schedule the start of the episodes."""
     for index in range(len(sims.envs)):
-        _start(get_sim(sims, index), has_job)
+        _start(refer_to(get_sim(sims, index)), has_job)
 
 
 def advance_all(sims: SimStates, turn: Turn, ended: Any, num_ended: int) -> tuple[int, int]:
@@ -98,7 +99,8 @@ def advance_all(sims: SimStates, turn: Turn, ended: Any, num_ended: int) -> tupl
         # After an early return, skip the environments that have already observed their next
         # request.
         if sims.envs[index].num_observed <= turn.num_decided:
-            reasons, num_ended = _advance(get_sim(sims, index), turn, index, ended, num_ended)
+            sim = refer_to(get_sim(sims, index))
+            reasons, num_ended = _advance(sim, turn, index, ended, num_ended)
             all_reasons |= reasons
     return all_reasons, num_ended
 
@@ -112,7 +114,8 @@ def fork_all(sims: SimStates, forks: SimStates, waited_s: Any) -> None:
     """
     for index in range(len(sims.envs)):
         forks.envs[index] = sims.envs[index]
-        waited_s[index] = _fork(get_sim(sims, index), get_sim(forks, index))
+        sim, fork = refer_to(get_sim(sims, index)), refer_to(get_sim(forks, index))
+        waited_s[index] = _fork(sim, fork)
 
 
 def get_sim(sims: SimStates, index: int) -> SimState:

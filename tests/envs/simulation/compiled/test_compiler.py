@@ -1,14 +1,17 @@
-"""Tests of when the simulator is compiled again."""
+"""Tests of how the simulator is compiled, and when again."""
 
 from __future__ import annotations
 
 import runpy
 from pathlib import Path
+from typing import NamedTuple
 
 import numba
+import numpy as np
 import pytest
 
-from drlctl.envs.simulation.compiled import compiler
+from drlctl.envs.simulation.compiled import compiler, reference_type  # noqa: F401
+from drlctl.envs.simulation.compiled.references import refer_to
 
 SOURCE = '''
 def double(x):
@@ -56,3 +59,28 @@ def test_numba_recompiles_only_for_another_key(
     assert not is_cached(SOURCE, "first")
     assert is_cached(OTHER_PROSE, "first")
     assert not is_cached(OTHER_PROSE, "second")
+
+
+class Counter(NamedTuple):
+    step: int
+    counts: np.ndarray
+
+
+@pytest.mark.slow
+def test_each_reference_has_the_fields_of_its_own_tuple() -> None:
+    @numba.njit(**compiler.OPTIONS)
+    def add(target, source, place):
+        target.counts[place] += source.step
+
+    @numba.njit(**compiler.OPTIONS)
+    def count(first, second):
+        for place in range(2):
+            one = refer_to(Counter(place + 1, first))
+            other = refer_to(Counter(10, second))
+            add(one, other, place)
+            add(other, one, place)
+
+    first, second = np.zeros(2), np.zeros(2)
+    count(first, second)
+
+    assert (first.tolist(), second.tolist()) == ([10, 10], [1, 2])
