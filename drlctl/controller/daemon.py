@@ -21,7 +21,6 @@ import contextlib
 import gc
 import logging
 import os
-import platform
 import time
 from collections.abc import Callable, Sequence
 from pathlib import Path
@@ -68,7 +67,7 @@ from drlctl.runtime.messages import (
     StatusQuery,
 )
 from drlctl.runtime.messages.health import Problem
-from drlctl.runtime.transport.addresses import is_wildcard
+from drlctl.runtime.transport.addresses import replace_wildcard
 from drlctl.runtime.transport.codecs.raw import Frame
 from drlctl.runtime.transport.compatibility import NOTICE
 from drlctl.runtime.transport.compressed_reports import expand_requests
@@ -123,6 +122,7 @@ class Daemon:
         members = read_members(site)
         self._site = site
         self._listen = members.listen
+        self._public_host = members.public_hosts[0]
         self._keys = site / "keys"
         self._pages = PagesConfig(address=members.http, keys=self._keys, hosts=members.public_hosts)
         if members.has_open_pages:
@@ -176,7 +176,7 @@ class Daemon:
             )
             stack.enter_context(contextlib.closing(router))
             http = stack.enter_context(contextlib.closing(self._pages.serve(self, page)))
-            self._page = _replace_wildcard(http.address)
+            self._page = replace_wildcard(http.address, self._public_host)
             parent = Descriptor(0) if exit_with_parent else None
             poller = Poller([router, self._waker, *([parent] if parent else [])])
             self._releases.save()
@@ -529,11 +529,3 @@ class Daemon:
     def _list_policies(self) -> dict[str, str]:
         policies = self._supervisor.loaded.policies
         return {model: policy.shown_digest for model, policy in policies.items()}
-
-
-def _replace_wildcard(address: str) -> str:
-    """The address of a page, with this host's name in place of a wildcard for all interfaces."""
-    scheme, _, place = address.partition("://")
-    if is_wildcard(address):
-        return f"{scheme}://{platform.node()}:{place.rpartition(':')[2]}"
-    return address

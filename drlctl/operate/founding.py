@@ -47,9 +47,9 @@ from drlctl.runtime.transport.addresses import (
     check_listen,
     format_tcp_address,
     from_this_host,
-    is_wildcard,
     parse_host,
     parse_port,
+    replace_wildcard,
 )
 from drlctl.site.folder import NODE_NAME, is_served
 from drlctl.site.inventory import check_no_clash
@@ -439,11 +439,7 @@ def prepare_node(
 
 def format_page_address(members: Members) -> str:
     """The address of the dashboard, for a browser on another host."""
-    host, port = parse_host_port(members.http)
-    host = members.public_hosts[0] if is_wildcard(f"http://{members.http}") else host
-    if ":" in host:
-        return f"https://[{host}]:{port}"
-    return f"https://{host}:{port}"
+    return replace_wildcard(f"https://{members.http}", members.public_hosts[0])
 
 
 def find_edge_address(folder: Path, name: str) -> str:

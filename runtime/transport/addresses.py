@@ -66,6 +66,13 @@ def is_wildcard(address: str) -> bool:
     return parse_host(address) in {"0.0.0.0", "::", "*"}  # noqa: S104  # nothing is bound here
 
 
+def replace_wildcard(url: str, public_host: str) -> str:
+    """`SCHEME://HOST:PORT`, with `public_host` in place of a wildcard for all interfaces."""
+    scheme, port = url.partition("://")[0], url.rpartition(":")[2]
+    host = public_host if is_wildcard(url) else parse_host(url)
+    return f"{scheme}://[{host}]:{port}" if ":" in host else f"{scheme}://{host}:{port}"
+
+
 def from_this_host(address: str) -> str:
     """The address at which a process of the same host reaches one that listens on `address`."""
     if not address.startswith("tcp://") or not is_wildcard(address):
