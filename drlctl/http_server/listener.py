@@ -37,7 +37,8 @@ class Listener:
         self._opening: set[asyncio.Task[object]] = set()
         """The loop refers to its tasks only weakly."""
         self._retry: asyncio.TimerHandle | None = None
-        """Set from a failure until the next success."""
+        self._is_failing = False
+        """True from a failure until the next success, so that it is logged only once."""
         listening.settimeout(0)  # non-blocking
         self._watch()
 
@@ -61,7 +62,7 @@ class Listener:
                 self._pause(exc)
                 return
 
-            self._retry = None
+            self._is_failing = False
             opening = self._loop.connect_accepted_socket(self._connect, accepted)
             task = asyncio.Task(opening, loop=self._loop, eager_start=True)
             self._opening.add(task)
@@ -69,7 +70,8 @@ class Listener:
 
     def _pause(self, error: OSError) -> None:
         """The socket stays readable, so the loop would spin."""
-        if self._retry is None:
+        if not self._is_failing:
             log.warning("cannot accept HTTP connections: %s", error)
+        self._is_failing = True
         self._loop.remove_reader(self._socket)
         self._retry = self._loop.call_later(RETRY_S, self._watch)
