@@ -101,7 +101,7 @@ def draw_latency_breakdown(data: PlotData) -> Figure | None:
         for place, shade in palette.PLACES.items()
     ]
     activities = [
-        Patch(label=activity, **_make_style(palette.PAPER, activity)) for activity in _ACTIVITIES
+        Patch(label=activity, **_make_style(palette.SOFT, activity)) for activity in _ACTIVITIES
     ]
     handles = [*places, *activities]
     add_legend_below(figure, handles, [str(handle.get_label()) for handle in handles])
