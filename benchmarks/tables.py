@@ -35,6 +35,8 @@ PUBLISHED = ROOT / "benchmarks" / "results"
 RUNS = Path("runs", "benchmarks")
 CODE = (":!benchmarks/results", ":!docs", ":!tests", ":!*.md")
 """The files on which a measurement may depend, for git. Publishing a table changes none."""
+FIGURE_COLUMNS = {"figure": "", "value": ".1f"}
+"""The columns of a table of single figures."""
 
 
 class Interval(msgspec.Struct, frozen=True, tag="interval"):
@@ -145,7 +147,7 @@ class Recorder:
 
     def save_figures(self, name: str, title: str, figures: dict[str, Cell]) -> None:
         """Print and save single figures by their labels. A page can show several such as one."""
-        table = self.start_table(name, title, {"figure": "", "value": ".1f"})
+        table = self.start_table(name, title, FIGURE_COLUMNS)
         for label, value in figures.items():
             table.add(label, value)
 

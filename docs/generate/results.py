@@ -2,6 +2,7 @@
 
 A page marks the place of a table with the two lines `<!-- table: NAME -->` and `<!-- end -->`.
 Several names stand for tables with the same columns, which are shown as one.
+Of a table that is listed in excerpts.toml, only the figures there are shown.
 """
 
 from __future__ import annotations
@@ -10,6 +11,7 @@ import re
 from pathlib import Path
 
 from benchmarks.tables import PUBLISHED, Provenance, Table, read_table
+from docs.generate.excerpts import EXCERPTS
 
 DOCS = Path(__file__).parents[1]
 START = re.compile(r"^<!-- table: (.+) -->$", re.MULTILINE)
@@ -31,15 +33,23 @@ def fill_tables(text: str, folder: Path = PUBLISHED) -> str:
 
 
 def _format_block(names: str, folder: Path) -> str:
-    tables = [read_table(folder / f"{name}.json") for name in names.split()]
-    shown = tables[0] if len(tables) == 1 else _stack(tables)
-    parts = (
-        f"<!-- table: {names} -->",
-        "\n".join([shown.format_header(), *map(shown.format_row, shown.rows)]),
-        *(f"*{describe_provenance(table.provenance)}*" for table in tables),
-        "<!-- end -->",
-    )
-    return "\n\n".join(parts)
+    tables = [_read_shown_part(name, folder) for name in names.split()]
+    if len(tables) == 1:
+        shown = tables[0]
+        origins = f"*{describe_provenance(shown.provenance)}*"
+    else:
+        shown = _stack(tables)
+        origins = "\n".join(
+            f"- *{table.title}. {describe_provenance(table.provenance)}*" for table in tables
+        )
+
+    body = "\n".join([shown.format_header(), *map(shown.format_row, shown.rows)])
+    return f"<!-- table: {names} -->\n\n{body}\n\n{origins}\n\n<!-- end -->"
+
+
+def _read_shown_part(name: str, folder: Path) -> Table:
+    table = read_table(folder / f"{name}.json")
+    return EXCERPTS[name].apply(table) if name in EXCERPTS else table
 
 
 def _stack(tables: list[Table]) -> Table:
@@ -50,7 +60,7 @@ def _stack(tables: list[Table]) -> Table:
         for index, row in enumerate(table.rows)
     ]
     columns = {"benchmark": ""} | tables[0].columns
-    return Table("The commands follow in the same order", tables[0].provenance, columns, rows)
+    return Table("Each range is a 95% confidence interval", tables[0].provenance, columns, rows)
 
 
 def describe_provenance(origin: Provenance) -> str:

@@ -18,9 +18,11 @@ from benchmarks.tables import (
     Margin,
     Recorder,
     Share,
+    Table,
     format_cell,
     read_table,
 )
+from docs.generate.excerpts import Excerpt, Figure
 from docs.generate.results import (
     BLOCK,
     DOCS,
@@ -95,7 +97,20 @@ def test_the_figures_of_several_benchmarks_are_shown_as_one_table(
     page = fill_tables("<!-- table: one two -->\n<!-- end -->", folder)
 
     assert "| Crashes | lost | 0 |\n|  | late, % | 1.3 |\n| Rounds | missed | 1 of 9 |\n" in page
-    assert page.count("Command: ") == 2
+    assert re.findall(r"^- \*(\w+)\. Measured ", page, re.MULTILINE) == ["Crashes", "Rounds"]
+
+
+def test_an_excerpt_has_the_named_cells_in_the_format_of_their_column() -> None:
+    columns = {"link": "", "policy": "", "gap": "+.0f"}
+    rows = [["slow", "greedy", 40.2], ["fast", "random", 90.0], ["fast", "greedy", 7.6]]
+    table = Table("Costs", Recorder().provenance, columns, rows)
+
+    excerpt = Excerpt("Gaps", (Figure("on a fast link", ("greedy", "fast"), "gap"),))
+
+    assert excerpt.apply(table).rows == [["on a fast link", "+8"]]
+    for missing in (Figure("", ("slow", "random"), "gap"), Figure("", ("slow",), "cost")):
+        with pytest.raises(ValueError, match="the table 'Costs' has no row with"):
+            missing.read(table)
 
 
 def test_a_table_without_its_end_is_refused() -> None:

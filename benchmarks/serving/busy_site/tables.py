@@ -188,7 +188,8 @@ def write_privacy_and_detector(recorder: Recorder, runs: Sequence[SiteRun]) -> N
         of_rivals = [percents[name] for name in rivals if name in percents]
         if of_rivals and "drlctl" in percents:
             figures[f"{label}: on time with drlctl, %"] = summarise(percents["drlctl"])
-            figures[f"with {rival_label}, %"] = summarise(max(of_rivals, key=fmean))
+            best = max(of_rivals, key=fmean)
+            figures[f"{label}: on time with {rival_label}, %"] = summarise(best)
 
     if figures:
         recorder.save_figures("privacy-and-detector", "The site beside a load balancer", figures)
