@@ -81,10 +81,10 @@ SLOW_IMPORTS = (
 )
 """Modules of later steps that take seconds to import.
 
-They are imported while the worker is busy.
+They are imported while the workers are busy.
 """
 GC_THRESHOLD = 100_000
-"""Allocations between the worker's garbage collections.
+"""Allocations between a worker's garbage collections.
 
 With Python's default, they take 4 % of the simulator's compilation.
 """
@@ -171,11 +171,14 @@ def run_demo(
     results so far.
     """
     steps = Steps()
-    with ProcessPoolExecutor(1, multiprocessing.get_context("spawn"), _set_up_worker) as pool:
+    with ProcessPoolExecutor(2, multiprocessing.get_context("spawn"), _set_up_worker) as pool:
         with steps.step(
             "prepare", "build the models, compile the simulator and tune the best heuristic"
         ):
-            scenario, profile = _prepare(make_quick(scenario) if quick else scenario, model, pool)
+            scenario, profile = ensure_pair(make_quick(scenario) if quick else scenario, model)
+            # Only the live nodes need the models, so the training does not wait for them.
+            building = pool.submit(_build_models, scenario)
+            scenario = _tune_heuristic(scenario, profile, pool)
 
         num_episodes = (
             QUICK_EPISODES
@@ -191,7 +194,9 @@ def run_demo(
                 scenario, profile, seed, folder, pool=pool, progress=steps.report
             )
             folder.save_scenario(scenario)
-        pool.shutdown(wait=False)  # the worker exits during the next step
+            steps.report("building the models", 1.0)
+            building.result()
+        pool.shutdown(wait=False)  # the workers exit during the next step
 
     with steps.step(
         "simulate", f"compare it with the baselines on {num_episodes} new simulated episodes"
@@ -226,20 +231,19 @@ def _set_up_worker() -> None:
     gc.set_threshold(GC_THRESHOLD)
 
 
-def _prepare(given: Scenario, model: str, pool: Executor) -> tuple[Scenario, Profile]:
-    """The scenario with tuned queue factors, and its profile.
-
-    The pool tunes them, so that only this process imports torch.
-    """
-    scenario, profile = ensure_pair(given, model)
-    note(*scenario.topology.describe_emulation(), *describe_unmodelled(list_unmodelled(scenario)))
-    tuning = pool.submit(add_queue_factors, scenario, profile)
+def _build_models(scenario: Scenario) -> None:
     ensure_model(scenario.model)
     if scenario.job is not None and scenario.fit.model:
         ensure_model(scenario.fit.model)
+
+
+def _tune_heuristic(scenario: Scenario, profile: Profile, pool: Executor) -> Scenario:
+    """The scenario with tuned queue factors."""
+    note(*scenario.topology.describe_emulation(), *describe_unmodelled(list_unmodelled(scenario)))
+    tuning = pool.submit(add_queue_factors, scenario, profile)
     for module in SLOW_IMPORTS:
         import_for_good(module)
-    return tuning.result(), profile
+    return tuning.result()
 
 
 def _train(
