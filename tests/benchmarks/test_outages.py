@@ -179,6 +179,7 @@ def test_late_frames_get_the_fastest_variant() -> None:
     assert set(late) == {"student"}
 
 
+@pytest.mark.long
 def test_the_command_prints_a_row_for_each_system(tmp_path: Path) -> None:
     trace = {"direction": "up", "tech": "LTE", "t": [0, 10, 20, 40], "mbps": [50, 0.01, 50, 50]}
     (tmp_path / "made-up.jsonl.gz").write_bytes(gzip.compress(json.dumps(trace).encode()))

@@ -98,6 +98,7 @@ def test_the_busy_site_keeps_up_in_overload_only_if_it_may_degrade() -> None:
     assert 70 < exact < 92 < 98 < degraded
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("is_hard", [True, False])
 def test_a_light_device_is_served_beside_a_busy_one(*, is_hard: bool) -> None:
     edge = SMALL_GPU._replace(slowdown=1.0)
@@ -135,6 +136,7 @@ def test_a_site_recovers_and_then_serves_its_late_work(disturbance: Disturbance)
     assert max(physics.latencies_s) < math.inf
 
 
+@pytest.mark.long
 def test_the_backlog_that_a_server_reports_after_a_stall_is_soon_tested_again() -> None:
     """The edge's first report has a backlog of 1.1 s, and the next heartbeat is a second away."""
     site = draw_site(130039)
@@ -149,6 +151,7 @@ def test_the_backlog_that_a_server_reports_after_a_stall_is_soon_tested_again() 
     assert fmean(each <= site.slo_s for each in latencies_s) >= 0.4
 
 
+@pytest.mark.long
 def test_an_overloaded_server_leaves_time_for_the_clients_of_a_fleet() -> None:
     """The server computes 100 of 130 requests a second. Clients see a response 10 ms later."""
     site = SiteSpec((16.25,) * 8, 0.15, SMALL_GPU, client_delay_s=0.01, num_cameras=0, duration_s=6)
@@ -162,6 +165,7 @@ def test_late_responses_do_not_keep_a_downlink_full() -> None:
     assert physics.compute_on_time_percent() >= 55
 
 
+@pytest.mark.long
 def test_a_fleet_does_not_fill_its_shared_link_during_a_dip() -> None:
     """Each upload takes 15 ms. If each of 24 devices has added one, they are gone after 0.4 s."""
     dip = Disturbance("uplink dip", 1, 3, 0.02)
@@ -196,6 +200,7 @@ def test_a_fleet_degrades_only_in_overload(rate_per_s: float, usual_variant: str
     assert physics.compute_on_time_percent() >= 95
 
 
+@pytest.mark.long
 def test_a_device_offloads_what_would_take_the_threads_of_a_running_job() -> None:
     """The device meets the SLO with all four cores, but not if two requests share them."""
     device = Hardware(3.7, cores=4, thread_exponent=0.8, memory_contention=0.25)
@@ -263,6 +268,7 @@ def test_drlctl_stays_close_to_the_rival_on_hard_sites(
     assert play_drlctl(site, seed=1).compute_on_time_percent() >= rival_percent - max_gap
 
 
+@pytest.mark.long
 def test_the_http_api_has_room_for_a_high_rate_on_a_long_link() -> None:
     """By Little's law, over 200 requests are pending."""
     site = SiteSpec(
@@ -283,6 +289,7 @@ def test_large_responses_return_after_a_dip_although_small_ones_keep_the_route_b
     )
 
 
+@pytest.mark.long
 def test_late_work_of_a_fleet_does_not_take_over_its_shared_uplink() -> None:
     """24 devices send 2.4 times the link's capacity. With hard deadlines, 21 % are on time."""
     site = draw_site(150150)._replace(slo_s=0.3, has_hard_deadlines=False)

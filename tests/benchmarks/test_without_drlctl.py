@@ -17,6 +17,7 @@ CAMERA = SiteSpec((10,), 0.3, GPU, device=Hardware(10.0), duration_s=18)
 OUTAGE = Disturbance("uplink dip", 4, 12, factor=0.0)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("site", "device_percent", "server_percent"),
     [

@@ -63,7 +63,7 @@ def test_a_device_slows_down_only_under_a_lasting_load(
     assert idle_joules == pytest.approx(cool_joules)
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @SIMULATORS
 def test_rare_requests_wait_for_the_radio_unless_heartbeats_keep_it_awake(
     simulator: type[VectorSim | EventSim],

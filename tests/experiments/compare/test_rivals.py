@@ -88,6 +88,7 @@ def test_a_small_model_alone_is_not_replaced_for_needless_degradation() -> None:
         assert play(pair, small, event_driven=event_driven).mean("uplink_bytes") == 0
 
 
+@pytest.mark.long
 def test_the_tuned_rivals_are_on_time_and_open_the_results(tmp_path: Path) -> None:
     """The most accurate small model is too slow, and the fastest is often wrong."""
     pair = load_camera()

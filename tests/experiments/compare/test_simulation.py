@@ -125,6 +125,7 @@ def test_a_site_is_evaluated_with_the_server_that_it_uses() -> None:
     ]
 
 
+@pytest.mark.long
 def test_no_file_has_a_percentile_among_the_misses(run_here: RunHere, tmp_path: Path) -> None:
     """The columns stay, and a summary that was stored with such a value loses it."""
     run_here(

@@ -83,6 +83,7 @@ def flatten(value: Any, path: str, seen: set[int]) -> Iterator[tuple[str, object
             yield from flatten(part, f"{path}.{name}", seen)
 
 
+@pytest.mark.long
 def test_each_setting_gives_a_running_machine_the_state_of_a_new_one() -> None:
     """So a part that keeps a copy of a setting cannot be forgotten."""
     topologies = dict(list_topologies())

@@ -148,7 +148,7 @@ def test_a_privacy_limit_is_never_relaxed(absent: str, *, is_refused: bool) -> N
     assert ("privacy limit" in site.device.node.condition.faults.get("goal", "")) == is_refused
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_compact_resolutions_share_the_sessions_of_their_stages(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

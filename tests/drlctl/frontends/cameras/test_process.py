@@ -176,6 +176,7 @@ def test_the_command_outlasts_its_cameras_its_device_and_its_reader(
     assert list((tmp_path / "drlctl/cameras").iterdir()) == []
 
 
+@pytest.mark.long
 def test_a_recording_waits_for_its_receiver_and_a_bad_one_stops_no_other(
     device: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -142,6 +142,7 @@ def assert_held_back(comparison: VersionComparison, reason: str, site: Path) -> 
         release_trained(site, version)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     "changes",
     [

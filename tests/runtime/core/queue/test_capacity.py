@@ -31,7 +31,7 @@ def measure(site: SiteSpec) -> Capacity:
     return nodes.hosts["edge"].machine.node.scheduler.capacities.find_first()
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("edge", "useful_workers"),
     [

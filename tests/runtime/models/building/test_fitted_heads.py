@@ -110,6 +110,7 @@ def test_a_lower_resolution_gets_a_head(tmp_path: Path, last: str, weights: dict
     )
 
 
+@pytest.mark.long
 def test_no_head_is_fitted_to_copies_of_the_measured_images(tmp_path: Path) -> None:
     samples = paint_at_random(tmp_path / "images", 40)
     for copy in range(8):
@@ -121,6 +122,7 @@ def test_no_head_is_fitted_to_copies_of_the_measured_images(tmp_path: Path) -> N
     assert measure_agreement(engine, "fp32-4", tmp_path / "new") < 0.7
 
 
+@pytest.mark.long
 def test_near_copies_do_not_raise_the_agreement_of_a_head(tmp_path: Path) -> None:
     """The classes depend on noise that a lower resolution loses, so a head can only memorise."""
     rng = np.random.default_rng(0)

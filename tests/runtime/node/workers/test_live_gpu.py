@@ -25,7 +25,7 @@ from drlctl.runtime.transport.sockets import Context
 from tests.support.gpu import StandInGpu
 from tests.support.live.waiting import wait_until
 
-pytestmark = pytest.mark.live
+pytestmark = [pytest.mark.live, pytest.mark.long]
 
 ON_DEVICE = Decision(model="double", variant="fp32", cuts=(1, 1), exit=0)
 IDS = itertools.count(1000)
@@ -98,7 +98,7 @@ def test_a_driver_that_loads_late_is_found(model: Path, context: Context, gpu: S
         serve_until(device, lambda: is_on_gpu(device), "the GPU")
 
 
-@pytest.mark.parametrize("is_exclusive", [False, pytest.param(True, marks=pytest.mark.long)])
+@pytest.mark.parametrize("is_exclusive", [False, True])
 def test_a_new_process_brings_back_a_lost_gpu(
     model: Path, context: Context, gpu: StandInGpu, *, is_exclusive: bool
 ) -> None:
@@ -118,7 +118,6 @@ def test_a_new_process_brings_back_a_lost_gpu(
         assert not psutil.pid_exists(old)
 
 
-@pytest.mark.long
 def test_a_full_gpu_needs_no_new_process(model: Path, context: Context, gpu: StandInGpu) -> None:
     with run_device(model, context) as device:
         serve_until(device, lambda: is_on_gpu(device), "the GPU")
@@ -131,7 +130,6 @@ def test_a_full_gpu_needs_no_new_process(model: Path, context: Context, gpu: Sta
         assert len(set(gpu.list_pids("run"))) == 1
 
 
-@pytest.mark.long
 def test_a_host_without_room_for_two_processes_ends_the_old_one_first(
     model: Path, context: Context, gpu: StandInGpu
 ) -> None:
