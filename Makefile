@@ -21,7 +21,7 @@ MISSING_LINKS := $(foreach name,agents envs experiments runtime,$(if $(wildcard 
 export OMP_NUM_THREADS ?= 1
 
 .DEFAULT_GOAL := help
-.PHONY: help demo test long quick pages soak providers servers mac arm cluster lowest newest lock kept scorecard check bench docs clean install
+.PHONY: help demo test long quick pages soak providers servers mac arm cluster lowest newest lock kept scorecard check bench docs clean install test-model
 
 help:  ## show this
 	@sed -n 's/^\([a-z]*\):.*## \(.*\)/  make \1\t\2/p' $(MAKEFILE_LIST) | expand -t 16
@@ -56,7 +56,7 @@ soak: $(STAMP)  ## the randomised tests of messages and faults, with SEEDS=20 ti
 	@echo "== the tests of faults, with $(SEEDS) times the seeds"
 	@DRLCTL_SEEDS=$(SEEDS) $(BIN)/python -m pytest -n 2 tests/runtime/faults tests/drlctl/site/test_any_order.py $(ARGS)
 
-providers: $(STAMP)  ## the tests of execution providers, with OpenVINO on an emulated Intel CPU; needs QEMU
+providers: test-model  ## the tests of execution providers, with OpenVINO on an emulated Intel CPU; needs QEMU
 	@echo "== pytest with OpenVINO $(ARGS)"
 	@scripts/intel.sh
 	@$(BIN)/python-intel -m pytest tests/conformance/test_providers.py $(ARGS)
@@ -80,7 +80,7 @@ cluster: $(STAMP)  ## the Kubernetes manifests on a real cluster with four nodes
 	@$(BIN)/python -m compileall -q drlctl agents envs experiments runtime
 	@scripts/cluster.sh $(BIN) $(BIN)/python -m pytest --capture=no tests/test_kubernetes.py $(ARGS)
 
-lowest: $(STAMP)  ## some tests on the last commit, installed from a zip archive with the lowest declared versions, without torch
+lowest: test-model  ## some tests on the last commit, installed from a zip archive with the lowest declared versions, without torch
 	@echo "== pytest with the lowest declared versions"
 	@scripts/lowest.sh $(LOWEST_EXTRAS) $(or $(ARGS),$(LOWEST_TESTS))
 
@@ -128,6 +128,10 @@ install: $(STAMP)  ## only make .venv
 	@echo "drlctl is installed. Next:"
 	@echo "  . $(BIN)/activate"
 	@echo "  drlctl --help"
+
+# Live tests need this model. An emulated CPU would build it very slowly, and an installation without torch cannot.
+test-model: $(STAMP)
+	@$(BIN)/python -c 'from tests.support.models.cache import built_model; built_model()'
 
 clean:  ## remove .venv, caches and build products; runs/ and the model cache stay
 	rm -rf $(VENV) build dist docs/_build *.egg-info .mypy_cache .ruff_cache .pytest_cache .hypothesis .import_linter_cache
