@@ -54,7 +54,7 @@ if TYPE_CHECKING:
     from drlctl.workflows.environments import make_live_devices, make_pettingzoo, make_sb3_vec
     from drlctl.workflows.tasks import score_task
 
-__version__ = "0.5.0.dev0"
+__version__ = "0.5.0"
 
 __all__ = [
     "add_model", "up", "train", "evaluate", "sweep", "simulate", "as_policy", "fit",
