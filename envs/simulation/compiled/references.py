@@ -1,6 +1,6 @@
 """Lets compiled code pass a named tuple by its address.
 
-numba passes a tuple by value, and a `SimState` has over a hundred words. A copy in each call would
+numba passes a tuple by value, and a `SimState` has over a hundred fields. A copy in each call would
 make the loop twice as slow, and inlining all calls would double the time to compile it.
 """
 
