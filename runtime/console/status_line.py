@@ -91,6 +91,7 @@ class StatusLine:
         self._lock = threading.RLock()
         self._waits: list[Wait] = []
         self._watching = contextlib.ExitStack()
+        self._watcher: threading.Thread | None = None
         self._terminal: TextIO | None = None
         self._is_drawn = False
         self._is_mid_line = False
@@ -98,7 +99,7 @@ class StatusLine:
 
     @contextlib.contextmanager
     def show(self, wait: Wait) -> Iterator[None]:
-        """Show a wait for the time of the block."""
+        """Show a wait for the time of the block. The last one ends the thread."""
         with self._lock:
             if not self._waits:
                 self._start_watching()
@@ -108,14 +109,23 @@ class StatusLine:
         try:
             yield
         finally:
-            with self._lock:
-                self._waits.remove(wait)
-                if self._is_drawn or wait.step is None:  # the user has seen something until now
-                    self._written_at_s = time.monotonic()
-                    self._is_mid_line = False
-                self._erase()
-                if not self._waits:
-                    self._watching.close()
+            self._remove(wait)
+
+    def _remove(self, wait: Wait) -> None:
+        with self._lock:
+            self._waits.remove(wait)
+            if self._is_drawn or wait.step is None:  # the user has seen something until now
+                self._written_at_s = time.monotonic()
+                self._is_mid_line = False
+            self._erase()
+            if self._waits:
+                return
+            self._watching.close()
+            watcher = self._watcher
+
+        # The caller may fork next. The thread needs the lock until it ends.
+        assert watcher is not None
+        watcher.join()
 
     def advance(self, wait: Wait, step: str, share: float | None) -> None:
         """Record the progress of a wait, and show it if that is due."""
@@ -171,7 +181,8 @@ class StatusLine:
             while not ended.wait(LOOK_S):
                 self.look(time.monotonic())
 
-        threading.Thread(target=watch, name="status line", daemon=True).start()
+        self._watcher = threading.Thread(target=watch, name="status line", daemon=True)
+        self._watcher.start()
 
     def _find_shown(self) -> Wait | None:
         wait = next((wait for wait in reversed(self._waits) if wait.step != ""), None)

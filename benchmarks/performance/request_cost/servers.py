@@ -27,6 +27,7 @@ from benchmarks.tables import ROOT
 
 HERE = Path(__file__).parent
 SLO_S = 0.1
+HOOKS = HERE / "hooks"
 SLOW_MODEL_S = 0.3
 START_S = 300.0
 DRLCTL = (sys.executable, "-m", "drlctl")
@@ -128,7 +129,7 @@ class ServerStarter:
 
         The model of the first is slow. The requests of the second have a privacy limit.
         """
-        path = os.pathsep.join(map(str, [HERE / "hooks", checkout / "scripts" / "editable"]))
+        path = os.pathsep.join(map(str, [HOOKS, checkout / "scripts" / "editable"]))
         home = f"{name}-edge"
         models = [self._work / "tensor.onnx", self._work / "jpeg.onnx"]
         adding = (*DRLCTL, "models", "add", models[1], *PREPROCESSING)

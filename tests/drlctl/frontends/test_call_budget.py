@@ -12,16 +12,20 @@ import signal
 import socket
 import time
 from collections import Counter
+from collections.abc import Iterator
+from contextlib import contextmanager
 from pathlib import Path
 from urllib.parse import urlsplit
 
 import pytest
 from PIL import Image
 
+from benchmarks.performance.request_cost.servers import HOOKS
 from drlctl.operate.founding import prepare_site
 from drlctl.releases.publishing import publish
+from drlctl.runtime.host.child import Process
 from tests.support.live import counting_device
-from tests.support.live.processes import daemon, run_joined, until
+from tests.support.live.processes import DaemonProcess, daemon, run_joined, until
 from tests.support.models.tomato_images import LIMIT_S
 from tests.support.models.versions import Built
 
@@ -41,6 +45,23 @@ MAX_CALLS = 900
 RATE_PER_S = 4
 NUM_REQUESTS = 120
 """Enough to average out the refits of the policy, which follow changes of the host's speed."""
+
+MODEL_SLEEP_S = {"device": 0.3, "edge": 0.05}
+"""The time that is added to each run of the model.
+
+The edge is slowed too, because the time of a tiny model scatters, and each new speed makes the
+device refit its policy.
+"""
+
+
+@contextmanager
+def run_slowly(controller: DaemonProcess, tier: str, *options: str) -> Iterator[Process]:
+    """Join a counting node. Its environment slows the model, also in a worker that is no fork."""
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setenv("PYTHONPATH", str(HOOKS), prepend=os.pathsep)
+        patch.setenv("MODEL_SLEEP_S", str(MODEL_SLEEP_S[tier]))
+        with run_joined(controller, tier, *options, program=(counting_device.__file__,)) as node:
+            yield node
 
 
 def send_requests(connection: socket.socket, count: int) -> set[str]:
@@ -82,10 +103,8 @@ def test_an_offloaded_request_stays_within_the_call_budget(
     publish(tmp_path / "site", [versions[0].folder])
     with (
         daemon(tmp_path / "site") as controller,
-        run_joined(controller, "edge", program=(counting_device.__file__,)),
-        run_joined(
-            controller, "device", "--http", "127.0.0.1:0", program=(counting_device.__file__,)
-        ) as device,
+        run_slowly(controller, "edge"),
+        run_slowly(controller, "device", "--http", "127.0.0.1:0") as device,
         socket.create_connection(
             ("127.0.0.1", urlsplit(device.ready["http"]).port), LIMIT_S
         ) as connection,

@@ -7,6 +7,7 @@ import json
 import math
 import re
 import sys
+import threading
 import time
 
 import pytest
@@ -96,6 +97,16 @@ def test_a_silent_block_shows_its_step_by_itself(monkeypatch: pytest.MonkeyPatch
         assert terminal.getvalue().endswith(ERASE)
     assert stdout.getvalue().strip() == "[]"
     assert (sys.stdout, sys.stderr) == (stdout, terminal)
+
+
+def test_progress_leaves_no_thread_behind() -> None:
+    """`drlctl join` forks right afterwards, which a process with threads cannot do."""
+    before = set(threading.enumerate())
+
+    for _ in range(20):
+        with ProgressLine("joining the site"):
+            assert set(threading.enumerate()) - before
+        assert set(threading.enumerate()) <= before
 
 
 def test_a_log_shows_the_innermost_wait_after_two_seconds_and_then_every_ten(

@@ -1,4 +1,4 @@
-"""drlctl's command line with a slow model, which counts the Python calls of all its threads.
+"""drlctl's command line, which counts the Python calls of all its threads.
 
 SIGUSR1 writes the calls since the previous signal, by source file, to the file $CALLS.
 """
@@ -10,28 +10,13 @@ import os
 import signal
 import sys
 import threading
-import time
 from collections import defaultdict
 from pathlib import Path
 from types import FrameType
-from typing import Any
 
 from drlctl.__main__ import main
-from drlctl.runtime.inference.engine import Engine
 
-MODEL_S = 0.05 if "edge" in sys.argv else 0.3
-"""The time that is added to each run of the model.
-
-The edge is slowed too, because the time of a tiny model scatters, and each new speed makes the
-device refit its policy.
-"""
 calls: defaultdict[str, int] = defaultdict(int)
-run_quickly = Engine.run
-
-
-def run_slowly(*arguments: Any) -> Any:
-    time.sleep(MODEL_S)
-    return run_quickly(*arguments)
 
 
 def count(frame: FrameType, event: str, _argument: object) -> None:
@@ -49,7 +34,6 @@ def report(*_: object) -> None:
 
 
 if __name__ == "__main__":
-    Engine.run = run_slowly
     signal.signal(signal.SIGUSR1, report)
     threading.setprofile(count)
     main()
