@@ -17,15 +17,18 @@ class Figure(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     column: str
 
     def read(self, table: Table) -> str:
-        """The text of the cell. Raises ValueError if the table lacks it."""
-        row = next((row for row in table.rows if all(cell in row for cell in self.row)), None)
-        if row is None or self.column not in table.columns:
+        """The text of the cell. Raises ValueError unless the table has exactly one such cell."""
+        rows = [row for row in table.rows if all(cell in row for cell in self.row)]
+        if not self.row:
+            rows = rows[:1]
+        if len(rows) != 1 or self.column not in table.columns:
             raise ValueError(
-                f"the table {table.title!r} has no row with {list(self.row)} and a column"
-                f" {self.column!r}; correct docs/generate/excerpts.toml"
+                f"the table {table.title!r} has {len(rows)} rows with {list(self.row)} and the"
+                f" columns {list(table.columns)}, expected one row and a column {self.column!r};"
+                " correct docs/generate/excerpts.toml"
             )
 
-        cells = dict(zip(table.columns, row, strict=True))
+        cells = dict(zip(table.columns, rows[0], strict=True))
         return format_cell(cells[self.column], table.columns[self.column])
 
 

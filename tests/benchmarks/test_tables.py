@@ -108,9 +108,14 @@ def test_an_excerpt_has_the_named_cells_in_the_format_of_their_column() -> None:
     excerpt = Excerpt("Gaps", (Figure("on a fast link", ("greedy", "fast"), "gap"),))
 
     assert excerpt.apply(table).rows == [["on a fast link", "+8"]]
-    for missing in (Figure("", ("slow", "random"), "gap"), Figure("", ("slow",), "cost")):
-        with pytest.raises(ValueError, match="the table 'Costs' has no row with"):
-            missing.read(table)
+    assert Figure("", (), "gap").read(table) == "+40"
+    for row, column, num_rows in (
+        (("slow", "random"), "gap", 0),
+        (("slow",), "cost", 1),
+        (("greedy",), "gap", 2),
+    ):
+        with pytest.raises(ValueError, match=f"the table 'Costs' has {num_rows} rows with"):
+            Figure("", row, column).read(table)
 
 
 def test_a_table_without_its_end_is_refused() -> None:
