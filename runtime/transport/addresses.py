@@ -52,9 +52,14 @@ def parse_port(address: str) -> int:
     return 0
 
 
+def _format_url(scheme: str, host: str, port: int | str) -> str:
+    """`SCHEME://HOST:PORT`, with the brackets that IPv6 needs."""
+    return f"{scheme}://[{host}]:{port}" if ":" in host else f"{scheme}://{host}:{port}"
+
+
 def format_tcp_address(host: str, port: int, key: str = "") -> str:
-    """`tcp://KEY@HOST:PORT`, with the brackets that IPv6 needs."""
-    address = f"tcp://[{host}]:{port}" if ":" in host else f"tcp://{host}:{port}"
+    """`tcp://KEY@HOST:PORT`."""
+    address = _format_url("tcp", host, port)
     return insert_key(address, key) if key else address
 
 
@@ -70,7 +75,7 @@ def replace_wildcard(url: str, public_host: str) -> str:
     """`SCHEME://HOST:PORT`, with `public_host` in place of a wildcard for all interfaces."""
     scheme, port = url.partition("://")[0], url.rpartition(":")[2]
     host = public_host if is_wildcard(url) else parse_host(url)
-    return f"{scheme}://[{host}]:{port}" if ":" in host else f"{scheme}://{host}:{port}"
+    return _format_url(scheme, host, port)
 
 
 def from_this_host(address: str) -> str:
