@@ -181,7 +181,13 @@ def set_goals(accounts: Accounts, goals: Goals) -> Accounts:
 
 def restart(accounts: Accounts) -> None:
     """Forget the past, as at the start of an episode."""
-    advance(accounts, 2 * accounts.period_s)
+    _empty(accounts.requests)
+    _empty(accounts.misses)
+    _empty(accounts.responses)
+    _empty(accounts.degraded)
+    _empty(accounts.traffic.spent)
+    _empty(accounts.energy.spent)
+    accounts.traffic.debt = accounts.energy.debt = 0.0
     accounts.slot_left = accounts.traffic.unknown_share = accounts.energy.unknown_share = 1.0
     accounts.miss_debt = accounts.request_joules = 0.0
 
@@ -215,6 +221,12 @@ def _fade(window: Window, share: float) -> None:
             slots[index] = slots[index - 1]
             window.total += slots[index]
         slots[0] = 0.0
+
+
+def _empty(window: Window) -> None:
+    window.total = 0.0
+    for index in range(len(window.slots)):
+        window.slots[index] = 0.0
 
 
 def _add(window: Window, amount: float) -> None:

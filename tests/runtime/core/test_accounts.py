@@ -87,6 +87,21 @@ def test_each_episode_begins_without_a_price() -> None:
     assert accounts.compute_prices(balance) == (0, 0, 0)
 
 
+def test_a_restart_leaves_accounts_like_new_ones() -> None:
+    goals = {"in_time": 0.99, "traffic_bytes": 1e6, "energy_joules": 100.0}
+    balance = open_accounts(**goals)
+    counts = (balance.requests, balance.misses, balance.responses, balance.degraded)
+    for window in (*counts, balance.traffic.spent, balance.energy.spent):
+        window.slots[0] = window.slots[-1] = 1.0
+        window.total = 2.0
+    balance.miss_debt = balance.traffic.debt = balance.energy.debt = balance.request_joules = 1.0
+    accounts.advance(balance, 0.001)
+
+    accounts.restart(balance)
+
+    assert balance == open_accounts(**goals)
+
+
 @pytest.mark.parametrize("joules", [1e-3, 50.0])
 @pytest.mark.parametrize("num_misses", [0, 30])
 def test_at_the_highest_price_a_computed_answer_costs_just_less_than_a_miss(
