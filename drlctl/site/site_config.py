@@ -22,7 +22,7 @@ from msgspec.structs import replace
 
 from drlctl.envs.migrations import migrate_scenario
 from drlctl.envs.scenario import Scenario, decode_scenario, extend_tables, merge_tables
-from drlctl.runtime.config.parsing import list_named_files, parse_setting
+from drlctl.runtime.config.parsing import list_fields, list_named_files, parse_setting
 from drlctl.runtime.core.policy import RequestLimits
 from drlctl.runtime.errors import InvalidConfig
 from drlctl.runtime.host.passwords import redact_url
@@ -332,7 +332,7 @@ def _omit_defaults(value: Any, base: Tables) -> Any:
     if config.tag_field:
         tables[config.tag_field] = config.tag
 
-    for field in msgspec.structs.fields(value):
+    for field in list_fields(type(value)):
         given = getattr(value, field.name)
         # A key is left out if it is an empty table, or has the value that it would get from `base`
         # or else by default.

@@ -141,13 +141,19 @@ def parse_setting(setting: str) -> dict[str, Any]:
     return {first: value}
 
 
+@lru_cache
+def list_fields(kind: type[msgspec.Struct]) -> tuple[msgspec.structs.FieldInfo, ...]:
+    """The fields of a struct. msgspec itself evaluates their annotations in each call."""
+    return msgspec.structs.fields(kind)
+
+
 def locate_files[S: msgspec.Struct](config: S, folder: Path) -> S:
     """Make the relative paths in FilePath and NameOrPath fields absolute, relative to `folder`.
 
     Default values are not paths and stay as they are.
     """
     changes: dict[str, Any] = {}
-    for field in msgspec.structs.fields(config):
+    for field in list_fields(type(config)):
         value = getattr(config, field.name)
         located = _locate_field(field, value, folder)
         if located is not value:
@@ -180,7 +186,7 @@ def _locate_field(field: msgspec.structs.FieldInfo, value: Any, folder: Path) ->
 
 def list_named_files(config: msgspec.Struct) -> Iterator[str]:
     """The values of all FilePath and NameOrPath fields that are not the default."""
-    for field in msgspec.structs.fields(config):
+    for field in list_fields(type(config)):
         value = getattr(config, field.name)
         if isinstance(value, msgspec.Struct):
             yield from list_named_files(value)
@@ -217,7 +223,7 @@ def _parse_finite(text: str) -> float:
 def _list_ranged_fields(kind: type[msgspec.Struct]) -> list[tuple[str, msgspec.Meta]]:
     """(name, range) of the fields that hold one number, or None."""
     found = []
-    for field in msgspec.structs.fields(kind):
+    for field in list_fields(kind):
         for member in (
             get_args(field.type) if get_origin(field.type) in (Union, UnionType) else (field.type,)
         ):
@@ -319,7 +325,7 @@ def _map_fields(kind: Any) -> dict[str, Any]:
     return {
         field.encode_name: field.type
         for struct in _list_structs(kind)
-        for field in msgspec.structs.fields(struct)
+        for field in list_fields(struct)
         if field.type != DerivedNames
     }
 
