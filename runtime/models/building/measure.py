@@ -13,10 +13,10 @@ gives the thresholds and the inputs that are timed.
 from __future__ import annotations
 
 import time
-import timeit
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from functools import partial
 from pathlib import Path
+from timeit import Timer
 
 import numpy as np
 from msgspec.structs import replace
@@ -165,6 +165,11 @@ def _measure_reference_times(
 
     # [variant][cut] -> tensors.
     inputs = {variant: engine.run_to_cuts(variant, given) for variant in manifest.variants}
+    # Creating a timer takes longer than running a small segment, so all rounds share them.
+    timers = [
+        Timer(partial(engine.run, variant, start, stop, exit, inputs[variant][start]))
+        for variant, start, stop, exit in segments
+    ]
     rounds = list[list[float]]()
     start_s = time.perf_counter()
 
@@ -175,12 +180,7 @@ def _measure_reference_times(
         return len(rounds) < NUM_ROUNDS and has_time
 
     while needs_round():
-        rounds.append(
-            [
-                _time_fastest_s(partial(engine.run, *segment, inputs[segment[0]][segment[1]]))
-                for segment in segments
-            ]
-        )
+        rounds.append([_time_fastest_s(timer) for timer in timers])
 
     seconds = dict(zip(segments, np.median(np.array(rounds), axis=0).tolist(), strict=True))
     return {
@@ -192,9 +192,9 @@ def _measure_reference_times(
     }
 
 
-def _time_fastest_s(work: Callable[[], object]) -> float:
+def _time_fastest_s(timer: Timer) -> float:
     """The shortest of several consecutive runs."""
-    return min(timeit.repeat(work, number=1, repeat=NUM_REPEATS)[1:])
+    return min(timer.repeat(number=1, repeat=NUM_REPEATS)[1:])
 
 
 def _time_decoding(manifest: Manifest, examples: Examples) -> ImageInput | None:
@@ -214,7 +214,7 @@ def _time_decoding(manifest: Manifest, examples: Examples) -> ImageInput | None:
             for index in chosen
         ]
 
-    seconds = np.array([_time_fastest_s(partial(manifest.decode, file)) for file in files])
+    seconds = np.array([_time_fastest_s(Timer(partial(manifest.decode, file))) for file in files])
     sizes = np.array([file.size for file in files], dtype=np.float64)
     fixed_s, per_byte_s = fit_decoding_time(sizes, seconds)
     return replace(manifest.images, decode_s=fixed_s, decode_s_per_byte=per_byte_s)
