@@ -140,13 +140,16 @@ def needs_model(item: pytest.Item) -> bool:
 def pytest_runtest_protocol(item: pytest.Item) -> Generator[None, object, object]:
     """Build the model before the test's timeout begins.
 
-    Fail a test that starts nodes without the marker `live`.
+    Fail a test that starts nodes without the marker `live`. No test cuts the power, so only those
+    of the storage itself, and child processes, wait for the disk.
     """
     if needs_model(item):
         built_model()
     with pytest.MonkeyPatch.context() as patch:
         if not item.get_closest_marker("live"):
             patch.setattr(subprocess.Popen, "__init__", start_no_node)
+        if item.path.parent.name != "storage":
+            patch.setattr(os, "fsync", lambda _descriptor: None)
         return (yield)
 
 

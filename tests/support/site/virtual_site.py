@@ -85,7 +85,6 @@ class VirtualSite:
             "shutil.disk_usage",
             lambda folder: SimpleNamespace(free=0 if folder in self.full_disks else math.inf),
         )
-        patch.setattr("os.fsync", lambda _: None)
         patch.setattr("drlctl.releases.candidate.parse_site_config", parse_once)
         patch.setattr("drlctl.site.site_config.parse_site_config", parse_once)
         patch.setattr(files, "write_atomically", self._write)
