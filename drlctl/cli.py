@@ -10,7 +10,7 @@ import contextlib
 import copy
 import os
 import sys
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from functools import partial
 from pathlib import Path
 from typing import Annotated, Any
@@ -216,7 +216,7 @@ def _run_command() -> None:
             ):
                 _call(partial(join.command, folder=Path(folder), exit_with_parent=bool(rest)))
             case _:
-                _parse_and_run()
+                narrow_app(sys.argv[1:])(prog_name="drlctl")
     except typer.Exit as exc:
         sys.exit(exc.exit_code)
     except BrokenPipeError:
@@ -225,10 +225,14 @@ def _run_command() -> None:
         sys.exit(1)
 
 
-def _parse_and_run() -> None:
-    """Build only the parser of the command that is named, which saves time."""
-    needed = copy.copy(app)
-    if named := [command for command in app.registered_commands if command.name in sys.argv[1:2]]:
-        needed.registered_commands = named
-        needed.registered_groups = []
-    needed(prog_name="drlctl")
+def narrow_app(words: Sequence[str]) -> typer.Typer:
+    """`app` with only the command or group that the first word names, or else with all.
+
+    That saves time, because typer builds the parsers of all its commands for each run.
+    """
+    narrowed = copy.copy(app)
+    narrowed.registered_commands = [one for one in app.registered_commands if one.name in words[:1]]
+    narrowed.registered_groups = [one for one in app.registered_groups if one.name in words[:1]]
+    if narrowed.registered_commands or narrowed.registered_groups:
+        return narrowed
+    return app

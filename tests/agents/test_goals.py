@@ -7,12 +7,10 @@ from pathlib import Path
 import gymnasium
 import numpy as np
 import pytest
-from typer.testing import CliRunner
 
 from drlctl.agents.heuristics.queue_price import QueuePrice
 from drlctl.agents.training.train import train
 from drlctl.agents.tuning import goal_prices
-from drlctl.cli import app
 from drlctl.envs.cost.action_set import build_action_set_costs, sample_states
 from drlctl.envs.features.encoder import Encoder
 from drlctl.envs.make import resolve
@@ -20,6 +18,7 @@ from drlctl.envs.scenario import USUAL_QUEUE_FACTORS, load_scenario, override_se
 from drlctl.envs.simulation.compiled.simulator import VectorSim
 from drlctl.envs.simulation.event_driven.batch import EventSim
 from drlctl.runtime.core.accounts import view_goals
+from tests.support.live.cli import invoke_cli
 
 pytestmark = pytest.mark.slow
 
@@ -123,19 +122,16 @@ def test_an_evaluation_says_that_a_goal_is_out_of_reach(tmp_path: Path) -> None:
         "--set",
         NO_TUNING,
     ]
-    done = CliRunner().invoke(
-        app,
-        [
-            "evaluate",
-            "--simulated",
-            "--policy",
-            "greedy",
-            "--episodes",
-            "2",
-            "--out",
-            str(tmp_path),
-            *settings,
-        ],
+    done = invoke_cli(
+        "evaluate",
+        "--simulated",
+        "--policy",
+        "greedy",
+        "--episodes",
+        "2",
+        "--out",
+        str(tmp_path),
+        *settings,
     )
     assert "in_time is violated on 4 of 4 simulated devices" in done.output, done.exception
     assert list(tmp_path.glob("*/plots/goals.png"))

@@ -12,12 +12,12 @@ from typing import Any
 
 import pytest
 import typer
-from typer.testing import CliRunner
 
 from drlctl.cli import app
 from drlctl.runtime.console.terminal import wrap_line
 from drlctl.runtime.host import advice
 from drlctl.runtime.host.advice import COMMAND, add_site, quote
+from tests.support.live.cli import invoke_cli
 
 pytestmark = pytest.mark.slow
 
@@ -156,7 +156,7 @@ def test_commands_for_a_machine_get_its_folder(monkeypatch: pytest.MonkeyPatch) 
 def test_a_command_advises_on_the_site_that_it_was_given(tmp_path: Path) -> None:
     site = tmp_path / "my site"
     site.mkdir()
-    shown = CliRunner().invoke(app, ["train", "--site", str(site), "--samples", "images"]).stderr
+    shown = invoke_cli("train", "--site", str(site), "--samples", "images").stderr
     assert f"`drlctl release --site '{site}' MODEL --samples FOLDER`" in shown
     assert add_site("`drlctl status`") == "`drlctl status`", "the next command has its own site"
 

@@ -30,7 +30,7 @@ from drlctl.site.machine import ensure_own_key, read_machine
 from drlctl.site.members import edit_members
 from drlctl.site.releases import ReleaseFolder
 from drlctl.site.tokens import decode_token, encode_token, to_sign
-from tests.support.live.sites import invoke_cli
+from tests.support.live.cli import invoke_cli
 from tests.support.site.joining import TOKEN, Site, refusal_message
 from tests.support.site.machines import make_machine
 from tests.support.site.virtual_site import VirtualSite

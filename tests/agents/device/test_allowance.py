@@ -9,12 +9,10 @@ from typing import Any
 
 import pytest
 from msgspec.structs import replace
-from typer.testing import CliRunner
 
 from drlctl.agents.device.device_policy import PolicyLoader, RunningPolicy
 from drlctl.agents.device.model_policy import ModelPolicy, pack_policy
 from drlctl.agents.device.pretrained import make_general_policy, pack_pretrained_bundle
-from drlctl.cli import app
 from drlctl.envs.cost.decisions import list_allowed_decisions
 from drlctl.envs.make import resolve
 from drlctl.envs.scenario import load_scenario
@@ -34,6 +32,7 @@ from drlctl.runtime.profiling.reference import build_manifest_profile
 from drlctl.site.releases import ReleaseFolder
 from drlctl.site.site_config import read_site_config
 from tests.support.core.machines import decision, make_device, received, runs, submit
+from tests.support.live.cli import invoke_cli
 from tests.support.policies.lossy import EVIDENCE, EXACT, INT8, OWN, scenario_of
 
 ALLOWED_VARIANTS = [
@@ -179,9 +178,15 @@ def test_a_changed_allowance_reaches_the_nodes_and_the_policy_of_a_site(
     releases = ReleaseFolder(tmp_path)
     changes = [("lossy.under_pressure=[]", {"fp32"}), ('lossy.always=["int8"]', {"fp32", "int8"})]
     for number, (setting, variants) in enumerate(changes, 1):
-        done = CliRunner().invoke(
-            app,
-            ["init", "digits-cnn", "--tier", "device", "--site", str(tmp_path), "--set", setting],
+        done = invoke_cli(
+            "init",
+            "digits-cnn",
+            "--tier",
+            "device",
+            "--site",
+            str(tmp_path),
+            "--set",
+            setting,
         )
         assert done.exit_code == 0, done.exception
         release = releases.read(number).release

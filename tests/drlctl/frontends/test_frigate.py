@@ -27,12 +27,13 @@ from drlctl.runtime.messages import Ack, FrigateReport
 from drlctl.runtime.node.launch import launch_node
 from drlctl.runtime.transport.session import Session
 from drlctl.runtime.transport.sockets import Context
+from tests.support.live.cli import invoke_cli
 from tests.support.live.frigate import FLOATS, READY, detector, plugin_for
 from tests.support.live.http_device import device_config
 from tests.support.live.node_thread import serving
 from tests.support.live.own_models import node_config
 from tests.support.live.processes import ENVIRONMENT, until
-from tests.support.live.sites import environment, free_address, invoke_cli, running
+from tests.support.live.sites import environment, free_address, running
 from tests.support.models.tomato_images import LIMIT_S, tomato
 
 pytestmark = pytest.mark.timed

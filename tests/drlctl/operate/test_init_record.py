@@ -11,8 +11,9 @@ from drlctl.operate.founding import prepare_controller
 from drlctl.releases.publishing import publish
 from drlctl.site.releases import NUM_KEPT, ReleaseFolder
 from drlctl.site.site_config import list_values, read_site_config
+from tests.support.live.cli import invoke_cli
 from tests.support.live.own_models import add_net
-from tests.support.live.sites import NO_IMAGE_CODECS, invoke_cli
+from tests.support.live.sites import NO_IMAGE_CODECS
 from tests.support.site.orders import carry_out
 
 pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("empty_host")]

@@ -12,9 +12,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from typer.testing import CliRunner
 
-from drlctl.cli import app
 from drlctl.operate.move import Moved, move
 from drlctl.runtime.artifacts.examples import load_examples
 from drlctl.runtime.artifacts.manifest import MANIFEST_NAME
@@ -28,6 +26,7 @@ from drlctl.runtime.node.features.service import Service
 from drlctl.runtime.node.process import NodeLoop
 from drlctl.runtime.transport.session import Session
 from drlctl.runtime.transport.sockets import Context
+from tests.support.live.cli import invoke_cli
 from tests.support.live.keys import allow
 from tests.support.live.node_thread import serving
 from tests.support.live.waiting import wait_until
@@ -140,7 +139,7 @@ def test_a_service_moves_without_a_failed_request(site: Site, digits_model: Path
     assert moved.num_moved == 1
     assert (
         "device uses yard at tcp://127.0.0.1:"
-        in CliRunner().invoke(app, ["status", "--address", node.address]).stdout
+        in invoke_cli("status", "--address", node.address).stdout
     )
     assert device.infer(MODEL, image, DEADLINE_S, ON_EDGE).prediction == before.prediction
     assert move_between(yard, hall).num_staying == 0

@@ -13,7 +13,7 @@ from drlctl.runtime.keys.keyring import Keyring, get_keys_dir, make_keys
 from drlctl.runtime.storage import files
 from drlctl.runtime.storage.files import get_machine_dir
 from drlctl.site.folder import RELEASES_NAME, get_lasting_site_dir, occupy
-from tests.support.live.sites import invoke_cli
+from tests.support.live.cli import invoke_cli
 
 pytestmark = pytest.mark.slow
 

@@ -8,9 +8,7 @@ import sys
 from pathlib import Path
 
 import pytest
-from typer.testing import CliRunner
 
-from drlctl.cli import app
 from drlctl.frontends.cameras.report_files import get_reports_dir
 from drlctl.operate import systemd_units
 from drlctl.operate.founding import prepare_node, prepare_site
@@ -22,8 +20,9 @@ from drlctl.runtime.errors import InvalidConfig
 from drlctl.site.folder import RELEASES_NAME, occupy
 from drlctl.site.machine import NodeOptions
 from drlctl.site.releases import NUM_KEPT
+from tests.support.live.cli import invoke_cli
 from tests.support.live.own_models import add_net
-from tests.support.live.sites import NO_IMAGE_CODECS, environment, invoke_cli
+from tests.support.live.sites import NO_IMAGE_CODECS, environment
 
 pytestmark = pytest.mark.slow
 
@@ -165,10 +164,10 @@ def test_the_cameras_service_has_no_password_and_is_missed_and_uninstalled(
 
 def test_uninstalling_asks_first(as_root: list[str], tmp_path: Path) -> None:
     command = ["down", str(tmp_path / "site"), "--uninstall"]
-    assert CliRunner().invoke(app, command, input="n\n").exit_code == 1
+    assert invoke_cli(*command, typed="n\n").exit_code == 1
     assert (as_root, (tmp_path / "site").exists()) == ([], True)
 
-    assert CliRunner().invoke(app, command, input="y\n").exit_code == 0
+    assert invoke_cli(*command, typed="y\n").exit_code == 0
     assert f"rm -- {tmp_path}/drlctl-controller.service" in as_root
     assert not (tmp_path / "site").exists()
 
@@ -230,6 +229,6 @@ def test_a_new_site_overwrites_no_file(name: str, tmp_path: Path) -> None:
 def test_a_second_init_leaves_a_running_site_alone(tmp_path: Path) -> None:
     prepare_site(tmp_path)
     with occupy(tmp_path / RELEASES_NAME, "occupied"):
-        done = CliRunner().invoke(app, ["init", "--site", str(tmp_path), "--slo", "5s"])
+        done = invoke_cli("init", "--site", str(tmp_path), "--slo", "5s")
     assert done.exit_code == 78
     assert "is already running" in " ".join(done.output.split())

@@ -11,12 +11,11 @@ from typing import Any
 
 import psutil
 import pytest
-from typer.testing import CliRunner
 
-from drlctl.cli import app
 from drlctl.client.client import Client
 from drlctl.operate.local_site import find_free_port
 from drlctl.runtime.errors import DrlctlError
+from tests.support.live.cli import invoke_cli
 from tests.support.live.processes import until, up, use_home
 from tests.support.live.sites import (
     LIMIT_S,
@@ -103,7 +102,7 @@ def client(http: str) -> Iterator[Client]:
 
 
 def run_json(*arguments: str) -> Any:
-    done = CliRunner().invoke(app, [*arguments, "--json"])
+    done = invoke_cli(*arguments, "--json")
     assert done.stdout, done.stderr
     return json.loads(done.stdout)
 
@@ -127,10 +126,7 @@ def test_infer_finds_the_device_and_gets_the_deadline_and_the_emulation_of_the_s
         30.0,
         True,
     )
-    assert (
-        "cloud compute"
-        in CliRunner().invoke(app, ["infer", str(SEVEN), "--decision", ON_ALL_TIERS]).stdout
-    )
+    assert "cloud compute" in invoke_cli("infer", str(SEVEN), "--decision", ON_ALL_TIERS).stdout
 
 
 def test_the_device_answers_over_http(http: str) -> None:

@@ -16,8 +16,9 @@ from drlctl.runtime.errors import DrlctlError
 from drlctl.runtime.transport.addresses import from_this_host
 from drlctl.runtime.transport.session import Session
 from drlctl.runtime.transport.sockets import Context
+from tests.support.live.cli import invoke_cli
 from tests.support.live.processes import daemon, run_joined, until, use_home
-from tests.support.live.sites import NO_IMAGE_CODECS, invoke_cli
+from tests.support.live.sites import NO_IMAGE_CODECS
 
 
 def is_answered(session: Session) -> bool:

@@ -7,12 +7,11 @@ import urllib.request
 from pathlib import Path
 
 import pytest
-from typer.testing import CliRunner
 
-from drlctl.cli import app
 from drlctl.client.client import Client
 from drlctl.client.responses import DeadlineMissed, Overloaded
 from drlctl.operate.local_site import find_free_port
+from tests.support.live.cli import invoke_cli
 from tests.support.live.processes import until, up
 from tests.support.live.sites import NO_IMAGE_CODECS, SEVEN
 
@@ -20,7 +19,7 @@ SLO_S = 0.000001
 
 
 def run(*arguments: str) -> str:
-    done = CliRunner().invoke(app, arguments)
+    done = invoke_cli(*arguments)
     assert done.exit_code == 0, done.output
     return done.output
 
@@ -55,7 +54,7 @@ def test_late_responses_are_delivered_until_the_timeout(tmp_path: Path) -> None:
         assert (body["parameters"]["status"], body["prediction"]) == ("late", "7")
         assert "(late)" in run("infer", str(SEVEN))
         assert "3 requests, 3 missed; latency" in run("infer", str(SEVEN), "--rate=50", "--count=3")
-        assert "missed: 7 late" in CliRunner().invoke(app, ["status"]).stdout
+        assert "missed: 7 late" in invoke_cli("status").stdout
         assert times_out(client, SLO_S)
         run("release", f"--set=workload.timeout_s={SLO_S / 2}")
         until(lambda: times_out(client))

@@ -10,9 +10,15 @@ from pathlib import Path
 from typing import Protocol
 
 import pytest
-from typer.testing import CliRunner
+from typer.testing import CliRunner, Result
 
-from drlctl.cli import app
+from drlctl.cli import narrow_app
+
+
+def invoke_cli(*arguments: object, typed: str | None = None) -> Result:
+    """Run `drlctl ARGUMENTS...` in this process, with `typed` as its standard input."""
+    words = list(map(str, arguments))
+    return CliRunner().invoke(narrow_app(words), words, input=typed)
 
 
 class RunHere(Protocol):
@@ -34,7 +40,7 @@ def run_here(monkeypatch: pytest.MonkeyPatch) -> Iterator[RunHere]:
         monkeypatch.setattr(sys, "path", [*sys.path])
         for name, value in (env or {}).items():
             monkeypatch.setenv(name, value)
-        done = CliRunner().invoke(app, list(arguments))
+        done = invoke_cli(*arguments)
         return subprocess.CompletedProcess(arguments, done.exit_code, done.stdout, done.stderr)
 
     yield run

@@ -8,9 +8,6 @@ import sys
 from collections.abc import Iterator
 from pathlib import Path
 
-from typer.testing import CliRunner, Result
-
-from drlctl.cli import app
 from drlctl.client.client import Client
 from drlctl.operate.local_site import find_free_port
 from drlctl.runtime.errors import DrlctlError
@@ -20,11 +17,6 @@ SEVEN = Path(__file__).parents[3] / "examples" / "seven.png"
 LIMIT_S = 60.0
 NO_IMAGE_CODECS = "codecs=[]"
 """A setting that saves seconds, because a release measures each codec on each model."""
-
-
-def invoke_cli(*arguments: object) -> Result:
-    """Run `drlctl ARGUMENTS...` in this process."""
-    return CliRunner().invoke(app, list(map(str, arguments)))
 
 
 def free_address() -> str:

@@ -8,7 +8,7 @@ import pytest
 
 from drlctl.frontends.cameras.config import CameraConfig, load_cameras
 from drlctl.runtime.errors import InvalidConfig
-from tests.support.live.sites import invoke_cli
+from tests.support.live.cli import invoke_cli
 
 DOOR = 'cameras.door.source = "rtsp://admin:s3cret@door/live"\n'
 

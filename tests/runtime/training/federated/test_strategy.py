@@ -7,9 +7,7 @@ from pathlib import Path
 import numpy as np
 import pytest
 from msgspec.structs import replace
-from typer.testing import CliRunner
 
-from drlctl.cli import app
 from drlctl.operate.member_config import make_node_config
 from drlctl.runtime.config.factories import identify_code
 from drlctl.runtime.core.events import TrainingResult, TrainingTask
@@ -24,6 +22,7 @@ from drlctl.runtime.training.data.job import load_job_data
 from drlctl.runtime.training.federated.tasks import RunStrategy, StrategyStep
 from drlctl.site.folder import NODE_NAME
 from drlctl.site.machine import NodeOptions, read_machine
+from tests.support.live.cli import invoke_cli
 from tests.support.site.machines import make_machine
 from tests.support.training.cluster import SIZE, Cluster, Node, flat_cluster
 from tests.support.training.cluster import job as scripted_job
@@ -150,9 +149,7 @@ def test_the_first_machine_keeps_its_consent_until_it_is_withdrawn(
         ([], (CYCLIC,)),
         (["--allow-policy", ""], ()),
     ]:
-        CliRunner().invoke(
-            app, ["init", "--site", str(tmp_path), *arguments], catch_exceptions=False
-        )
+        invoke_cli("init", "--site", str(tmp_path), *arguments)
         options = read_machine(tmp_path / NODE_NAME).options
         assert (options.allowed_policies, bool(options.code_dir)) == (allowed, bool(allowed))
 
