@@ -116,9 +116,12 @@ def test_a_closed_client_cancels_its_requests(mute: MuteDevice) -> None:
 def test_the_slo_has_a_timeout_and_a_callers_deadline_is_hard(mute: MuteDevice) -> None:
     mute.node.machine.node.limits = RequestLimits(deadline_s=1.0, timeout_s=5.0)
     with post(mute.place, NUMBERS_PATH), post(mute.place, f"{NUMBERS_PATH}?deadline_s=3"):
-        submits = [mute.hear(), mute.hear()]
-    assert {(submit.deadline_s, submit.grace_s) for submit in submits} == {(1.0, 4.0), (3.0, 0.0)}
-    assert all(submit.waited_s > 0 for submit in submits)
+        with_slo, hard = sorted((mute.hear(), mute.hear()), key=lambda submit: submit.deadline_s)
+
+    assert (with_slo.deadline_s, hard.deadline_s, hard.grace_s) == (1.0, 3.0, 0.0)
+    # If the body is read later than the head, that time postpones the timeout.
+    assert 4.0 <= with_slo.grace_s <= 4.0 + with_slo.waited_s
+    assert min(with_slo.waited_s, hard.waited_s) > 0
 
 
 def test_no_request_waits_for_a_device_that_has_stopped(mute: MuteDevice) -> None:
