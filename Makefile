@@ -37,11 +37,11 @@ test: $(STAMP)  ## all tests but the long ones
 	@echo "== pytest $(ARGS)"
 	@# Compile the bytecode once. The tests start hundreds of processes, which may not be allowed to cache it.
 	@$(BIN)/python -m compileall -q drlctl agents envs experiments runtime
-	@$(BIN)/python -m pytest -n 2 -m "not long" $(ARGS)
+	@# Live tests wait for their nodes, so three processes share two cores.
+	@$(BIN)/python -m pytest -n 3 -m "not long" $(ARGS)
 
 long: $(STAMP)  ## the other tests: whole tasks on live sites, the README's commands, trainings, and more random cases
 	@echo "== pytest with the long tests $(ARGS)"
-	@# These tests wait for their nodes half of the time, so three processes share two cores.
 	@$(BIN)/python -m pytest -n 3 -m long $(ARGS)
 
 quick: $(STAMP)  ## the tests that are neither slow nor live, with fewer random examples; about a minute
