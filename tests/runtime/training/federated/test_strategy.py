@@ -149,7 +149,8 @@ def test_the_first_machine_keeps_its_consent_until_it_is_withdrawn(
         ([], (CYCLIC,)),
         (["--allow-policy", ""], ()),
     ]:
-        invoke_cli("init", "--site", str(tmp_path), *arguments)
+        done = invoke_cli("init", "--site", str(tmp_path), *arguments)
+        assert done.exit_code == 0, done.output
         options = read_machine(tmp_path / NODE_NAME).options
         assert (options.allowed_policies, bool(options.code_dir)) == (allowed, bool(allowed))
 
