@@ -140,8 +140,10 @@ def needs_model(item: pytest.Item) -> bool:
 def pytest_runtest_protocol(item: pytest.Item) -> Generator[None, object, object]:
     """Build the model before the test's timeout begins.
 
-    Fail a test that starts nodes without the marker `live`. No test cuts the power, so only those
-    of the storage itself, and child processes, wait for the disk.
+    Fail a test that starts nodes without the marker `live`.
+
+    Skip `os.fsync` in this process, because no test cuts the power. The tests of `runtime/storage`
+    keep it.
     """
     if needs_model(item):
         built_model()

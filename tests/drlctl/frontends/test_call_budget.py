@@ -56,7 +56,10 @@ device refit its policy.
 
 @contextmanager
 def run_slowly(controller: DaemonProcess, tier: str, *options: str) -> Iterator[Process]:
-    """Join a counting node. Its environment slows the model, also in a worker that is no fork."""
+    """Join a node that counts its calls and has a slow model.
+
+    The delay is set in the environment, so that a spawned worker inherits it like a forked one.
+    """
     with pytest.MonkeyPatch.context() as patch:
         patch.setenv("PYTHONPATH", str(HOOKS), prepend=os.pathsep)
         patch.setenv("MODEL_SLEEP_S", str(MODEL_SLEEP_S[tier]))
