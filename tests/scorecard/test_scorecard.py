@@ -17,6 +17,7 @@ HAS_LOCKED_NUMPY = f"numpy=={np.__version__}" in (ROOT / "constraints.txt").read
 
 
 @pytest.mark.slow
+@pytest.mark.xdist_group("scorecard")  # a group without quick tests starts early
 @pytest.mark.skipif(sysconfig.get_platform() != "linux-x86_64", reason="rounding may differ")
 @pytest.mark.skipif(not HAS_LOCKED_NUMPY, reason="random numbers and rounding may differ")
 def test_behaviour_is_as_committed(tmp_path: Path) -> None:
