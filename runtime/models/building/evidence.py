@@ -16,8 +16,7 @@ empty predictions, and one that most of the examples share.
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator, Sequence
-from functools import partial
+from collections.abc import Iterator, Sequence
 from typing import NamedTuple
 
 import numpy as np
@@ -81,6 +80,24 @@ class GradedExample(NamedTuple):
     entropies: dict[str, list[float]]
     checks: dict[str, list[float]]
     """Empty unless the model is a classifier."""
+
+
+class _Case(NamedTuple):
+    """An example on which codecs are tested."""
+
+    inputs: list[np.ndarray]
+    sent_inputs: list[np.ndarray]
+    """The inputs as a request sends them without a codec, such as an image's file."""
+    summary: np.ndarray
+    """The summary of the exact prediction."""
+
+
+class _Trial(NamedTuple):
+    """The result of one codec on one example."""
+
+    agreement: float
+    sent_share: float
+    """The bytes that are sent, relative to those without a codec."""
 
 
 def grade_example(engine: Engine, examples: Examples, index: int) -> GradedExample:
@@ -177,23 +194,30 @@ def collect_evidence(
 
     `manifest`: the engine's, with measured times and thresholds.
     """
-    evidence = _test_choices(engine, manifest, graded, _list_choices(manifest))
+    evidence = _test_choices(engine, manifest, graded, list(_list_choices(manifest)))
     if FINE_WEBP not in evidence:
         return evidence
 
-    combinations = (
+    combinations = [
         replace(manifest.decide_whole(variant), codec=codec)
         for variant in manifest.variants
         if variant != manifest.full_variant
         for codec in select_image_codecs(evidence)[-2:]
-    )
+    ]
     return evidence | _test_choices(engine, manifest, graded, combinations)
 
 
 def _test_choices(
-    engine: Engine, manifest: Manifest, graded: Sequence[GradedExample], choices: Iterable[Decision]
+    engine: Engine, manifest: Manifest, graded: Sequence[GradedExample], choices: Sequence[Decision]
 ) -> dict[str, Evidence]:
     is_background = _find_background(manifest, [each.summary for each in graded])
+    foreground_first = np.argsort(is_background, kind="stable")
+    trials = _try_codecs(
+        engine,
+        [choice for choice in choices if choice.codec != "identity"],
+        [graded[index] for index in foreground_first.tolist()],
+    )
+
     evidence = {}
     for choice in choices:
         if choice.codec == "identity":
@@ -207,14 +231,8 @@ def _test_choices(
             agrees = np.array([each.agrees[choice.variant] for each in graded])[tested, exits]
             sent_shares = np.ones(1)
         else:
-            share = IMAGE_SHARE if _is_for_input(choice.codec) else TENSOR_SHARE
-            tested = np.argsort(is_background, kind="stable")[
-                : max(MIN_FOR_CODECS, round(share * len(graded)))
-            ]
-            cases = [(graded[index].example, graded[index].summary) for index in tested.tolist()]
-            agrees, sent_shares = np.transpose(
-                map_in_threads(partial(_try_codec, engine, choice.variant, choice.codec), cases)
-            )
+            agrees, sent_shares = np.transpose(trials[choice])
+            tested = foreground_first[: len(agrees)]
 
         techniques = find_techniques(manifest, choice)
         evidence[name_choice(techniques)] = Evidence(
@@ -241,17 +259,11 @@ def estimate_changed_share(engine: Engine, examples: Examples, codec: str) -> fl
         return (known.num_changed + 1) / (known.num_examples + 2)
 
     def measure_change(index: int) -> float:
-        example = examples.select_rows(slice(index, index + 1))
-        exact = engine.run(manifest.full_variant, *manifest.whole_segment, example.inputs(0))
-        return (
-            1
-            - _try_codec(
-                engine,
-                manifest.full_variant,
-                codec,
-                (example, make_prediction_kind(manifest).summarise(exact)),
-            )[0]
-        )
+        inputs = examples.inputs(index)
+        exact = engine.run(manifest.full_variant, *manifest.whole_segment, inputs)
+        summary = make_prediction_kind(manifest).summarise(exact)
+        case = _Case(inputs, examples.get_sent_inputs(index), summary)
+        return 1 - _try_codec(engine, manifest.full_variant, codec, case).agreement
 
     changed = map_in_threads(
         measure_change, sample_indices(len(examples.labels), NUM_FOR_ESTIMATE).tolist()
@@ -296,19 +308,43 @@ def _is_for_input(codec: str) -> bool:
     return is_for_images(codec) or is_for_video(codec)
 
 
-def _try_codec(
-    engine: Engine, variant: str, codec: str, case: tuple[Examples, np.ndarray]
-) -> tuple[float, float]:
-    """How far a variant keeps the exact prediction, and the share of the bytes that is sent.
+def _count_trials(codec: str, num_examples: int) -> int:
+    share = IMAGE_SHARE if _is_for_input(codec) else TENSOR_SHARE
+    return min(num_examples, max(MIN_FOR_CODECS, round(share * num_examples)))
 
-    `case`: one example and its exact summary.
+
+def _try_codecs(
+    engine: Engine, choices: Sequence[Decision], graded: Sequence[GradedExample]
+) -> dict[Decision, list[_Trial]]:
+    """Test each choice's codec on its share of the examples, which are the first ones.
+
+    Decoding a large photograph takes longer than a trial, so each is decoded once for all choices.
     """
+    counts = {choice: _count_trials(choice.codec, len(graded)) for choice in choices}
+
+    def try_example(index: int) -> dict[Decision, _Trial]:
+        example = graded[index].example
+        case = _Case(example.inputs(0), example.get_sent_inputs(0), graded[index].summary)
+        return {
+            choice: _try_codec(engine, choice.variant, choice.codec, case)
+            for choice, count in counts.items()
+            if index < count
+        }
+
+    by_example = map_in_threads(try_example, range(max(counts.values(), default=0)))
+    return {
+        choice: [trials[choice] for trials in by_example[:count]]
+        for choice, count in counts.items()
+    }
+
+
+def _try_codec(engine: Engine, variant: str, codec: str, case: _Case) -> _Trial:
+    """Run a variant with a codec. One for tensors is used at every cut."""
     manifest = engine.manifest
-    example, summary = case
     last_cut = 0 if _is_for_input(codec) else manifest.num_stages - 1
-    plain = example.get_sent_inputs(0)
+    plain = case.sent_inputs
     try:
-        payload = pack(example.inputs(0), codec)
+        payload = pack(case.inputs, codec)
         for cut in range(last_cut):
             plain = engine.run(variant, cut, cut + 1, None, unpack(payload).tensors)
             payload = pack(plain, codec)
@@ -316,7 +352,8 @@ def _try_codec(
             variant, last_cut, *manifest.whole_segment[1:], unpack(payload).tensors
         )
     except InvalidInput:
-        return 0.0, 1.0
+        return _Trial(agreement=0.0, sent_share=1.0)
 
     sent_share = count_frame_bytes(payload.frames) / max(1, sum(tensor.nbytes for tensor in plain))
-    return make_prediction_kind(manifest).measure_agreement(outputs, summary), sent_share
+    agreement = make_prediction_kind(manifest).measure_agreement(outputs, case.summary)
+    return _Trial(agreement, sent_share)
