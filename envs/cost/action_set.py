@@ -101,10 +101,13 @@ def build_action_set(
             f"an action set for this model needs limit >= {min_limit} and samples >= 1,"
             f" got {limit} and {samples}"
         )
-    return cost_model_all.restrict(_choose_decisions(cost_model_all, limit, samples))
+
+    # Scenarios that differ only in their load, links or deadline share a cached choice.
+    general = replace(cost_model_all, link_ranges=(), shortest_gap_s=0.0, deadline_s=1.0)
+    return cost_model_all.restrict(_choose_decisions(general, limit, samples))
 
 
-@functools.lru_cache(maxsize=16)
+@functools.lru_cache(maxsize=64)
 def _choose_decisions(cost_model: CostModel, limit: int, samples: int) -> tuple[Decision, ...]:
     """Choose the action set's decisions.
 

@@ -8,6 +8,9 @@ is varied: it has other links and loads than the scenario's, which widens the ra
 
 from __future__ import annotations
 
+from functools import lru_cache
+from typing import NamedTuple
+
 import msgspec
 import numpy as np
 
@@ -17,7 +20,7 @@ from drlctl.envs.workload import compute_mean_rate_per_s
 from drlctl.runtime.core.topology import LinkConfig
 from drlctl.runtime.messages.common import LARGEST, NotNegative, Positive
 from drlctl.runtime.profiling.profile import LinkProfile
-from drlctl.runtime.transport.link_rates import draw_trace
+from drlctl.runtime.transport.link_rates import RateConfig, draw_trace
 
 # The limits of varied episodes (envs/simulation/variation.py).
 RATE_FACTOR = 16.0
@@ -51,7 +54,7 @@ def compute_link_range(scenario: Scenario, measured: LinkProfile, link: str) -> 
     """The range of the `uplink` or the `wan` in a training for this scenario."""
     config: LinkConfig = getattr(scenario.topology, link)
     if config.emulated:
-        lowest, highest = np.quantile(_sample_rates(config, link), (0.02, 0.98)).tolist()
+        lowest, _, highest = _sample_rates(config.rate, link)
         delay_s = config.delay_s
     else:
         lowest = highest = compute_median_rate(config, measured, link)
@@ -83,11 +86,23 @@ def compute_median_rate(config: LinkConfig, measured: LinkProfile, link: str) ->
     """Median bytes per second away from the device. For a real link it is the measured rate."""
     if not config.emulated:
         return max(measured.rate_bytes_per_s, 1.0)
-    return float(np.median(_sample_rates(config, link)))
+    return _sample_rates(config.rate, link).median_bytes_per_s
 
 
-def _sample_rates(config: LinkConfig, link: str) -> np.ndarray:
-    return np.concatenate([draw_trace(config.rate, seed, link, "up") for seed in _RATE_SEEDS])
+class _UsualRates(NamedTuple):
+    """A link's rates, without the lowest and the highest 2 % of the time."""
+
+    lowest_bytes_per_s: float
+    median_bytes_per_s: float
+    highest_bytes_per_s: float
+
+
+@lru_cache(maxsize=64)
+def _sample_rates(rate: RateConfig, link: str) -> _UsualRates:
+    """Draw an emulated link's rates. They are cached, because every cost model needs them."""
+    rates = np.concatenate([draw_trace(rate, seed, link, "up") for seed in _RATE_SEEDS])
+    lowest, highest = np.quantile(rates, (0.02, 0.98)).tolist()
+    return _UsualRates(lowest, float(np.median(rates)), highest)
 
 
 def compute_shortest_gap_s(scenario: Scenario) -> float:

@@ -15,6 +15,7 @@ from __future__ import annotations
 import math
 from collections.abc import Mapping
 from pathlib import Path
+from statistics import fmean
 from typing import Annotated
 
 import msgspec
@@ -229,7 +230,7 @@ class FileProfile(msgspec.Struct, frozen=True, kw_only=True):
 
     def compute_mean_bytes(self, split: str) -> float:
         """Mean size of the split's files."""
-        return float(np.mean(self.num_bytes[split]))
+        return fmean(self.num_bytes[split])
 
     def scale_times(self, factors: Factors) -> FileProfile:
         """A copy with the times on each tier multiplied by the tier's factor."""

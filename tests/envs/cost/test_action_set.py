@@ -166,6 +166,13 @@ def test_the_same_arguments_give_the_same_action_set(action_set: CostModel) -> N
     assert indices == sorted(indices)
 
 
+@pytest.mark.slow
+def test_the_deadline_and_the_load_have_no_influence(action_set: CostModel) -> None:
+    """So the cache may leave them out of its key."""
+    other = msgspec.structs.replace(MODEL, deadline_s=7.0, link_ranges=(), shortest_gap_s=0.001)
+    assert _choose_decisions(other, MAX_DECISIONS, 10_000) == action_set.decisions
+
+
 @pytest.mark.long
 @pytest.mark.parametrize(
     "name",
