@@ -76,6 +76,7 @@ def find_unknown_fields(value: object, written: object, skipped: Collection[str]
     return unknown + [
         f"{name}.{path}"
         for name, decoded, part in parts
+        if isinstance(part, (dict, list))
         for path in find_unknown_fields(decoded, part, skipped)
     ]
 

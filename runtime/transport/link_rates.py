@@ -181,8 +181,9 @@ def _mark_fades(chances: np.ndarray, begin_below: float, end_below: float) -> np
     """
     changes = np.zeros(len(chances), np.bool_)
     is_fading = False
-    for step in np.flatnonzero(chances < max(begin_below, end_below)).tolist():
-        if chances[step] < (end_below if is_fading else begin_below):
+    steps = np.flatnonzero(chances < max(begin_below, end_below))
+    for step, chance in zip(steps.tolist(), chances[steps].tolist(), strict=True):
+        if chance < (end_below if is_fading else begin_below):
             changes[step] = True
             is_fading = not is_fading
     return np.logical_xor.accumulate(changes)

@@ -794,8 +794,8 @@ def pack_records(values: Sequence[Any]) -> np.ndarray:
 
 
 def _convert_value(value: Any, dtype: np.dtype[Any]) -> Any:
+    if dtype.base.names is None:  # a number, or a list of them
+        return value
     if dtype.subdtype is not None:
         return [_convert_value(each, dtype.base) for each in value]
-    if dtype.names is None:
-        return value
-    return tuple([_convert_value(getattr(value, name), dtype[name]) for name in dtype.names])
+    return tuple([_convert_value(getattr(value, name), dtype[name]) for name in dtype.base.names])
