@@ -26,6 +26,7 @@ from drlctl.http_server.tls import LoadCertificate, make_tls_context
 from drlctl.runtime.errors import InvalidConfig
 from drlctl.runtime.host.event_loop import make_event_loop
 from drlctl.runtime.host.limits import allow_open_files
+from drlctl.runtime.transport.addresses import format_url
 from drlctl.runtime.transport.tcp import stamp_arrivals
 
 CLOSING_S = 1.0
@@ -63,8 +64,8 @@ class HttpServer:
             ) from exc
 
         stamp_arrivals(listener)
-        shown = f"[{host}]" if is_ipv6 else host
-        self.address = f"http{'s' if certificate else ''}://{shown}:{listener.getsockname()[1]}"
+        scheme = "https" if certificate else "http"
+        self.address = format_url(scheme, host, listener.getsockname()[1])
         self._connections: set[HttpConnection] = set()
         self._loop = make_event_loop()
         buffer = memoryview(bytearray(READ_BYTES))

@@ -52,14 +52,14 @@ def parse_port(address: str) -> int:
     return 0
 
 
-def _format_url(scheme: str, host: str, port: int | str) -> str:
+def format_url(scheme: str, host: str, port: int | str) -> str:
     """`SCHEME://HOST:PORT`, with the brackets that IPv6 needs."""
     return f"{scheme}://[{host}]:{port}" if ":" in host else f"{scheme}://{host}:{port}"
 
 
 def format_tcp_address(host: str, port: int, key: str = "") -> str:
     """`tcp://KEY@HOST:PORT`."""
-    address = _format_url("tcp", host, port)
+    address = format_url("tcp", host, port)
     return insert_key(address, key) if key else address
 
 
@@ -75,7 +75,7 @@ def replace_wildcard(url: str, public_host: str) -> str:
     """`SCHEME://HOST:PORT`, with `public_host` in place of a wildcard for all interfaces."""
     scheme, port = url.partition("://")[0], url.rpartition(":")[2]
     host = public_host if is_wildcard(url) else parse_host(url)
-    return _format_url(scheme, host, port)
+    return format_url(scheme, host, port)
 
 
 def from_this_host(address: str) -> str:
@@ -83,9 +83,8 @@ def from_this_host(address: str) -> str:
     if not address.startswith("tcp://") or not is_wildcard(address):
         return address
     place, key = split_address(address)
-    loopback = (
-        f"tcp://{'[::1]' if ':' in parse_host(address) else '127.0.0.1'}:{place.rpartition(':')[2]}"
-    )
+    host = "::1" if ":" in parse_host(address) else "127.0.0.1"
+    loopback = format_url("tcp", host, place.rpartition(":")[2])
     if key:
         return insert_key(loopback, key)
     return loopback
