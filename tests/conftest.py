@@ -75,7 +75,7 @@ def pytest_collection() -> Generator[None, object, object]:
         return (yield)
     finally:
         gc.freeze()
-        gc.set_threshold(20_000)
+        gc.set_threshold(100_000)
         gc.enable()
 
 
@@ -93,11 +93,10 @@ def pytest_itemcollected(item: pytest.Item) -> None:
                 reruns=MAX_REPEATS, condition=lambda: is_disturbed(item.stash[STEAL].fraction())
             )
         )
-    if (
-        needs_model(item)
-        or item.get_closest_marker("long")
-        or "tiny_cache" in getattr(item, "fixturenames", ())
-    ):
+    needs_tiny_model = "tiny_cache" in getattr(item, "fixturenames", ())
+    if needs_tiny_model:
+        item.add_marker(pytest.mark.xdist_group("tiny_cache"))  # so that it is built once
+    if needs_model(item) or needs_tiny_model or item.get_closest_marker("long"):
         item.add_marker(pytest.mark.slow)
     if not item.get_closest_marker("xdist_group"):
         item.add_marker(pytest.mark.xdist_group(item.nodeid.partition("::")[0]))
@@ -178,7 +177,8 @@ def pytest_runtest_setup(item: pytest.Item) -> None:
 def _logging_stays_on() -> Generator[None]:
     """Benchmarks and the scorecard turn it off for their whole process."""
     yield
-    logging.disable(logging.NOTSET)
+    if logging.root.manager.disable:
+        logging.disable(logging.NOTSET)  # this visits each of torch's hundreds of loggers
 
 
 @pytest.fixture(scope="session", autouse=True)
