@@ -139,7 +139,8 @@ def needs_model(item: pytest.Item) -> bool:
 def pytest_runtest_protocol(item: pytest.Item) -> Generator[None, object, object]:
     """Build the model before the test's timeout begins.
 
-    Fail a test that starts nodes without the marker `live`.
+    Fail a test that starts nodes without the marker `live`. Hide this host's steal time from tests
+    without it, because drlctl would repeat their simulated measurements.
 
     Skip `os.fsync` in this process, because no test cuts the power. The tests of `runtime/storage`
     keep it.
@@ -149,6 +150,7 @@ def pytest_runtest_protocol(item: pytest.Item) -> Generator[None, object, object
     with pytest.MonkeyPatch.context() as patch:
         if not item.get_closest_marker("live"):
             patch.setattr(subprocess.Popen, "__init__", start_no_node)
+            patch.setattr(StealMeter, "fraction", lambda _meter: None)
         if item.path.parent.name != "storage":
             patch.setattr(os, "fsync", lambda _descriptor: None)
         return (yield)

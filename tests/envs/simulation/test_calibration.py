@@ -16,6 +16,7 @@ from drlctl.envs.simulation.calibration import (
 from drlctl.envs.simulation.event_driven.system import EventSystem
 from drlctl.envs.system import SystemStep
 from drlctl.runtime.errors import SystemFailure
+from drlctl.runtime.host.steal import StealMeter
 from drlctl.runtime.messages import Decision, Speed
 from drlctl.runtime.profiling.profile import Overheads
 from drlctl.runtime.profiling.reference import build_manifest_profile
@@ -74,6 +75,15 @@ def test_a_stalled_host_is_measured_again() -> None:
     profile, _ = calibrate(make_profile(), make_scenario(), host)
     assert profile.overheads.base_s == pytest.approx(QUIET.base_s, abs=1e-4)
     assert host.num_played == 2
+
+
+@pytest.mark.slow
+def test_an_episode_with_steal_time_is_measured_again(monkeypatch: pytest.MonkeyPatch) -> None:
+    shares = iter([0.2, 0.01])
+    monkeypatch.setattr(StealMeter, "fraction", lambda _meter: next(shares))
+    host = Host(QUIET)
+    _, residuals = calibrate(make_profile(), make_scenario(), host)
+    assert (host.num_played, residuals.host_steal) == (2, 0.01)
 
 
 @pytest.mark.slow

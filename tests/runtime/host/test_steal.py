@@ -8,6 +8,9 @@ import pytest
 
 from drlctl.runtime.host.steal import StealMeter, compute_stolen_fraction
 
+MEASURE = StealMeter.fraction
+"""The real method, which tests/conftest.py replaces during tests that are not live."""
+
 
 def test_stolen_time_is_a_share_of_all_time() -> None:
     """Steal time is a share of all processor time, and None without enough data."""
@@ -20,5 +23,5 @@ def test_stolen_time_is_a_share_of_all_time() -> None:
 
 def test_this_machine_tells_a_share_or_nothing() -> None:
     """On the test machine, the meter returns a share or None."""
-    share = StealMeter().fraction()
+    share = MEASURE(StealMeter())
     assert share is None or 0.0 <= share <= 1.0
