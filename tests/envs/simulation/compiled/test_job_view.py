@@ -39,6 +39,7 @@ def make_sim(
         len(SEEDS),
         decisions=list_valid_decisions(profile)[:40],
         expected_error=False,
+        pool_size=1,
     )
 
 
