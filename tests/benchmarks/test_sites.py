@@ -36,9 +36,9 @@ pytestmark = pytest.mark.slow
     [
         ("gpu-1.2x", 100 / 1.2),
         ("full-uplink", 100 * 625_000 / 19_000 / 50),
-        ("full-downlink", 100 * 1_875_000 / 52_600 / 50),
-        ("idle-cores", 100),
-        ("gpu-batches", 100),
+        pytest.param("full-downlink", 100 * 1_875_000 / 52_600 / 50, marks=pytest.mark.long),
+        pytest.param("idle-cores", 100, marks=pytest.mark.long),
+        pytest.param("gpu-batches", 100, marks=pytest.mark.long),
     ],
 )
 def test_the_rival_fills_the_bottleneck(name: str, expected_percent: float) -> None:

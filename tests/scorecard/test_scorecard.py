@@ -16,7 +16,7 @@ ROOT = Path(__file__).parents[2]
 HAS_LOCKED_NUMPY = f"numpy=={np.__version__}" in (ROOT / "constraints.txt").read_text().split()
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.xdist_group("scorecard")  # a group without quick tests starts early
 @pytest.mark.skipif(sysconfig.get_platform() != "linux-x86_64", reason="rounding may differ")
 @pytest.mark.skipif(not HAS_LOCKED_NUMPY, reason="random numbers and rounding may differ")

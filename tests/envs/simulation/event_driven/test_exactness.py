@@ -8,6 +8,7 @@ import json
 import math
 import os
 from collections.abc import Callable, Iterable, Sequence
+from itertools import product
 from pathlib import Path
 
 import msgspec
@@ -147,6 +148,14 @@ def check_observed(ours: np.ndarray, by_nodes: np.ndarray, unlike: tuple[str, ..
 def long_except(names: Iterable[str], *short: str) -> list[object]:
     """The names as cases of a test. All but those in `short` have the marker `long`."""
     return [name if name in short else pytest.param(name, marks=pytest.mark.long) for name in names]
+
+
+def with_each_slo(names: Iterable[str], *short: tuple[str, str]) -> list[object]:
+    """Each name with a hard and a soft SLO. All but the pairs in `short` have the marker `long`."""
+    return [
+        pytest.param(*case, marks=() if case in short else pytest.mark.long)
+        for case in product(names, ("hard", "soft"))
+    ]
 
 
 @pytest.mark.parametrize(
@@ -289,8 +298,10 @@ DEGRADING = {
 }
 
 
-@pytest.mark.parametrize("name", long_except(DEGRADING, "outages", "bursts", "waivers"))
-@pytest.mark.parametrize("slo", ["hard", "soft"])
+@pytest.mark.parametrize(
+    ("name", "slo"),
+    with_each_slo(DEGRADING, ("outages", "soft"), ("bursts", "hard"), ("waivers", "soft")),
+)
 def test_it_is_exact_with_a_safety_net(
     name: str, slo: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -422,17 +433,16 @@ FLEETS = {
 
 
 @pytest.mark.parametrize(
-    "name",
-    long_except(
+    ("name", "slo"),
+    with_each_slo(
         FLEETS,
-        "outages",
-        "failover to other edges",
-        "edges and the cloud in turn",
-        "unequal devices in cells",
-        "an overloaded cell",
+        ("outages", "hard"),
+        ("failover to other edges", "soft"),
+        ("edges and the cloud in turn", "hard"),
+        ("unequal devices in cells", "hard"),
+        ("an overloaded cell", "soft"),
     ),
 )
-@pytest.mark.parametrize("slo", ["hard", "soft"])
 def test_it_is_exact_with_several_devices(name: str, slo: str) -> None:
     scenario = with_free_results(
         changed(workload__num_requests=40, workload__rate_per_s=8.0, **FLEETS[name])
