@@ -271,3 +271,8 @@ def _check_profile(profile: Profile, split: str) -> None:
                 f"variant {name!r} does not have {stages} stages, {stages + 1} cuts and {exits}"
                 " exits on every tier"
             )
+
+    if profile.files is not None and not profile.files.num_bytes.get(split):
+        raise InvalidProfile(
+            f"the profile has no sizes of image files for split {split!r}; profile the model again"
+        )

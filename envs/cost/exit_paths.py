@@ -29,6 +29,7 @@ import numpy as np
 from msgspec.structs import replace
 
 from drlctl.runtime.artifacts.losses import DEFAULT_AGREEMENT
+from drlctl.runtime.errors import InvalidProfile
 from drlctl.runtime.inference.calibration import calibrate, thin_checks
 from drlctl.runtime.messages import TIERS, Decision
 from drlctl.runtime.profiling.profile import Profile, read_bits
@@ -264,4 +265,6 @@ def _compute_error(
 
 def _compute_share(is_marked: np.ndarray) -> float:
     """The share of marked examples. Counting takes a tenth of the time of `mean`."""
+    if not len(is_marked):
+        raise InvalidProfile("the profile has results for no example; profile the model again")
     return int(np.count_nonzero(is_marked)) / len(is_marked)

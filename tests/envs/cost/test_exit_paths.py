@@ -26,6 +26,7 @@ from tests.support.envs.profiles import (
     make_observation,
     make_profile,
     make_rich_profile,
+    with_files,
     with_techniques,
 )
 from tests.support.envs.regret import regret
@@ -246,3 +247,18 @@ def test_many_decisions_need_no_square_matrix(
     large = msgspec.structs.replace(model)
     np.testing.assert_allclose(large.mean("edge_s"), expected_s)
     np.testing.assert_allclose(Predictor(large).run(states).rows, expected_rows)
+
+
+def test_a_profile_without_examples_is_refused() -> None:
+    profile = with_files(make_profile())
+    no_sizes = msgspec.structs.replace(profile.files, num_bytes={"validation": ()})
+    with pytest.raises(InvalidProfile, match="no sizes of image files"):
+        build_cost_model(msgspec.structs.replace(profile, files=no_sizes), make_fixed_scenario())
+
+    no_results = {"validation": ("",) * len(profile.exit_ends)}
+    fp32 = msgspec.structs.replace(profile.variants["fp32"], correct=no_results, codecs={})
+    decision = Decision(model=profile.model, variant="fp32", cuts=(0, 0), exit=0, codec="webp30")
+    with pytest.raises(InvalidProfile, match="results for no example"):
+        list_exit_paths(
+            msgspec.structs.replace(profile, variants={"fp32": fp32}), decision, "validation"
+        )
